@@ -56,7 +56,8 @@ pub async fn create(
     match &parent {
         Some(parent) => rights::tenant(&*shared.backend, &write.caller, parent)?,
         None => {
-            rights::operator(&write.caller).map_err(|failure| failure.hint("name the tenant above it: --parent"))?
+            rights::some_tenant(&write.caller)?;
+            rights::operator(&write.caller).map_err(|failure| failure.hint("name the tenant above it: --parent"))?;
         }
     }
     let record = shared.backend.create_tenant(&write, name, parent, tenant.quota.into()).await?;
