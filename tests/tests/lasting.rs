@@ -95,5 +95,5 @@ fn a_client_that_has_resolved_a_service_goes_on_while_its_machines_are_replaced(
         (fetch(&cluster, "client", own).code == 7).then_some(())
     });
     assert_eq!(found(&cluster, "client", "web"), only_own);
-    cluster.cli(1, &["network", "trace", "client", own]).expect(1, &["service web", "none of its machines runs"]);
+    cluster.cli(0, &["network", "trace", "client", own]).expect(1, &["service web", "none of its machines runs"]);
 }

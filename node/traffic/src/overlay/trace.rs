@@ -119,7 +119,9 @@ pub fn find(state: &State, from: &MachineRecord, to: &To) -> Result<Ends, HopVie
 
 /// The hop at the address of a service.
 fn led(state: &State, vni: Vni, service: &ServiceRecord) -> HopView {
-    let members: Vec<&MachineRecord> = state.members_of(vni).map(|(machine, _)| machine).collect();
+    // A machine that is being replaced finishes its connections, and gets no new ones.
+    let stays = |machine: &&MachineRecord| service.members.get(&machine.id).is_some_and(|it| it.leaving_ms.is_none());
+    let members: Vec<&MachineRecord> = state.members_of(vni).map(|(machine, _)| machine).filter(stays).collect();
     let at = format!("service {}", service.name);
     match called(&members, &service.name) {
         Some(machine) => passes(at, format!("leads to its ready machines, such as {}", machine.name)),
