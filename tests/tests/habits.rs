@@ -53,6 +53,8 @@ fn names_and_single_commands_are_those_of_docker() {
     let address = machine["interfaces"][0]["addresses"][0].as_str().expect("an address");
     let hosts = read("/etc/hosts");
     assert!(hosts.contains(&format!("\n{address} mail.example.org mail\n")), "{hosts}");
+    let service = cluster.get(0, "/v1/tenants/default/services/meet-prosody").expect("it is there");
+    let address = service["addresses"][0]["addresses"][0].as_str().expect("the service has an address");
     for name in ["prosody", "xmpp.meet.jitsi", "prosody.default.internal"] {
         let ask = || cluster.exec(0, "meet-web-1", &["/usr/bin/perl", "-e", ASKER, name]).stdout;
         poll::until(&format!("{name} is found"), PATIENCE, || (ask() == format!("{address}\n")).then_some(()));

@@ -169,7 +169,7 @@ fn a_node_outside_raft_knows_tokens_and_their_revocation() {
         let status = cluster.get(0, "/v1/status")?;
         let members = ["voters", "standbys"].map(|key| status[key].as_array().map(Vec::len));
         let nodes = cluster.get(0, "/v1/nodes")?;
-        let spare = nodes["items"].as_array()?.iter().position(|node| node["raft"] == "spare");
+        let spare = nodes["items"].as_array()?.iter().position(|node| node["gossip"]["raft"] == "spare");
         spare.filter(|_| members == [Some(3), Some(2)])
     });
     let made = token(&cluster, &["--role", "auditor"]);
