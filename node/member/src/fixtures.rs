@@ -44,6 +44,7 @@ pub fn status(id: MachineId, state: MachineState) -> MachineStatus {
 /// A runtime's view of a machine with this status.
 pub fn observed(status: MachineStatus) -> Observed {
     Observed {
+        engine: None,
         id: status.id,
         image: None,
         epoch: 1,

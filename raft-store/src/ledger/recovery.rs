@@ -370,7 +370,7 @@ pub fn restore<'a>(
         let data = encode_state(&state, CaKeys::With).await;
         let meta = alone(founder.id, &founder.address, last);
         Store::begin(&*seams.disk, &*seams.entropy, &nobodys(term), (&meta, data)).await?;
-        Ok(state.tombstones.into_values().collect())
+        Ok(state.tombstones.values().cloned().collect())
     })
 }
 

@@ -13,7 +13,7 @@ use fabric::rpc::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::cluster::millis;
-use super::{State, check_name, clip};
+use super::{State, check_name, clip, retain};
 use crate::codes;
 use crate::command::{AccessAsk, ApiTokenOrder, Outcome};
 use crate::limits::{PRUNED_PER_ENTRY_MAX, SUBJECT_BYTES_MAX, TOKEN_GRACE};
@@ -199,7 +199,7 @@ impl State {
         }
         let stays =
             |token: &ApiTokenRecord| token.tenant.as_ref() != Some(tenant) || token.member.as_ref() != Some(name);
-        self.api_tokens.retain(|_, token| stays(token));
+        retain(&mut self.api_tokens, |_, token| stays(token));
         Ok(Outcome::Removed)
     }
 

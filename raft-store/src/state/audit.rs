@@ -286,8 +286,8 @@ impl State {
         if index < oldest {
             return Err(oldest);
         }
-        let start = self.audit.partition_point(|entry| entry.index <= index);
-        Ok(self.audit.range(start..).map(|entry| &**entry))
+        let start = self.audit.binary_search_by(|entry| entry.index.cmp(&index)).map_or_else(|at| at, |at| at + 1);
+        Ok((start..self.audit.len()).map(|at| &*self.audit[at]))
     }
 
     /// The oldest index that [`State::audit_since`] accepts.

@@ -20,6 +20,7 @@ use fabric::model::{
     ServiceRecord, Vni,
 };
 use fabric::rpc::Refusal;
+use imbl::{OrdMap, OrdSet};
 
 use super::networks::Members;
 use super::services::Key;
@@ -74,35 +75,35 @@ type Publishers = BTreeSet<(MachineId, Option<IpAddr>)>;
 /// Data that is derived from the records. Snapshots do not include it; it is rebuilt.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Index {
-    pub node_names: BTreeMap<Name, NodeId>,
-    pub machine_names: BTreeMap<Name, BTreeMap<Name, MachineId>>,
-    pub claims: BTreeMap<NodeId, NodeClaims>,
-    pub usage: BTreeMap<Name, Usage>,
+    pub node_names: OrdMap<Name, NodeId>,
+    pub machine_names: OrdMap<Name, OrdMap<Name, MachineId>>,
+    pub claims: OrdMap<NodeId, NodeClaims>,
+    pub usage: OrdMap<Name, Usage>,
     /// Tenants directly below a tenant.
-    pub children: BTreeMap<Name, u32>,
+    pub children: OrdMap<Name, u32>,
     /// Number of machines that use an image, by (tenant, image).
-    pub image_users: BTreeMap<(Name, Name), u32>,
+    pub image_users: OrdMap<(Name, Name), u32>,
     /// Published ports with the machines that publish them.
-    pub ports: BTreeMap<(PortKind, u16), Publishers>,
+    pub ports: OrdMap<(PortKind, u16), Publishers>,
     /// Domains by host, with the machines to which they lead.
-    pub domains: BTreeMap<String, BTreeSet<MachineId>>,
+    pub domains: OrdMap<String, BTreeSet<MachineId>>,
     /// Domains by host, with the services to which they lead and that may have no machines.
-    pub sleepers: BTreeMap<String, BTreeSet<Key>>,
-    pub network_names: BTreeMap<Name, BTreeMap<Name, Vni>>,
+    pub sleepers: OrdMap<String, BTreeSet<Key>>,
+    pub network_names: OrdMap<Name, BTreeMap<Name, Vni>>,
     /// Members of each network that has machines.
-    pub members: BTreeMap<Vni, Members>,
+    pub members: OrdMap<Vni, Members>,
     /// Machines that are to run and have no owner.
-    pub unplaced: BTreeSet<MachineId>,
+    pub unplaced: OrdSet<MachineId>,
     /// The service that a machine belongs to.
-    pub serving: BTreeMap<MachineId, Key>,
+    pub serving: OrdMap<MachineId, Key>,
     /// Volumes by (tenant, name), without deleted ones.
-    pub volume_names: BTreeMap<(Name, Name), VolumeId>,
+    pub volume_names: OrdMap<(Name, Name), VolumeId>,
     /// Machines that use a volume, by (tenant, volume).
-    pub volume_users: BTreeMap<(Name, Name), BTreeSet<MachineId>>,
+    pub volume_users: OrdMap<(Name, Name), BTreeSet<MachineId>>,
     /// Volumes of which a node has the content or a copy.
-    pub volumes_on: BTreeMap<NodeId, BTreeSet<VolumeId>>,
+    pub volumes_on: OrdMap<NodeId, BTreeSet<VolumeId>>,
     /// Volumes that are being made from the content of another one, by that other volume.
-    pub made_from: BTreeMap<VolumeId, BTreeSet<VolumeId>>,
+    pub made_from: OrdMap<VolumeId, BTreeSet<VolumeId>>,
 }
 
 /// Nodes on which a placement reserves resources, besides the owner.
@@ -119,7 +120,7 @@ fn named(placement: &Placement) -> impl Iterator<Item = NodeId> + use<> {
     [Some(placement.node), moving, previous].into_iter().flatten()
 }
 
-fn count(map: &mut BTreeMap<(Name, Name), u32>, key: (Name, Name), up: bool) {
+fn count(map: &mut OrdMap<(Name, Name), u32>, key: (Name, Name), up: bool) {
     if up {
         *map.entry(key).or_default() += 1;
     } else if let Some(n) = map.get_mut(&key) {

@@ -76,7 +76,7 @@ impl State {
         if let Some(placed) = self.placed.values().find(|p| p.revision > self.settings.index) {
             return Err(format!("the placements of node {:?} change in the future", placed.node));
         }
-        if let Some(gone) = self.placed.keys().find(|node| !self.nodes.contains_key(node)) {
+        if let Some(gone) = self.placed.keys().find(|node| !self.nodes.contains_key(*node)) {
             return Err(format!("node {gone:?} is removed, and its placements have a revision"));
         }
         for machine in self.machines.values() {

@@ -32,7 +32,6 @@ mod updating;
 mod volumes;
 mod words;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use fabric::ids::{Digest, IdempotencyKey, MachineId, NodeId, TokenId, VolumeId};
@@ -41,6 +40,7 @@ use fabric::model::{
     Tombstone, Vni, VolumeRecord,
 };
 use fabric::rpc::Refusal;
+use imbl::{OrdMap, Vector};
 
 pub use access::*;
 pub use certificates::*;
@@ -75,58 +75,59 @@ impl EntryContext {
     }
 }
 
-/// All data on which the nodes must agree.
+/// All data on which the nodes must agree. A copy shares all records with its original until one of them changes, so dry runs
+/// and snapshots cost the same in a ledger of any size.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
     /// Settings of the whole cluster.
     pub settings: Settings,
     /// Trusted CAs by the blake3 of their certificates.
-    pub cas: BTreeMap<Digest, CaRecord>,
+    pub cas: OrdMap<Digest, CaRecord>,
     /// Admitted nodes.
-    pub nodes: BTreeMap<NodeId, NodeRecord>,
+    pub nodes: OrdMap<NodeId, NodeRecord>,
     /// Planned absences in force.
-    pub absences: BTreeMap<NodeId, AbsenceRecord>,
+    pub absences: OrdMap<NodeId, AbsenceRecord>,
     /// Admitted nodes that are or were named by a placement, with the last change of such a placement.
-    pub placed: BTreeMap<NodeId, PlacedRecord>,
+    pub placed: OrdMap<NodeId, PlacedRecord>,
     /// Removed nodes.
-    pub tombstones: BTreeMap<NodeId, Tombstone>,
+    pub tombstones: OrdMap<NodeId, Tombstone>,
     /// Names of the nodes that were removed last.
-    pub former_nodes: BTreeMap<NodeId, FormerNodeRecord>,
+    pub former_nodes: OrdMap<NodeId, FormerNodeRecord>,
     /// Join tokens.
-    pub tokens: BTreeMap<TokenId, TokenRecord>,
+    pub tokens: OrdMap<TokenId, TokenRecord>,
     /// Tenants.
-    pub tenants: BTreeMap<Name, TenantRecord>,
+    pub tenants: OrdMap<Name, TenantRecord>,
     /// Images by (tenant, name).
-    pub images: BTreeMap<(Name, Name), ImageRecord>,
+    pub images: OrdMap<(Name, Name), ImageRecord>,
     /// Networks.
-    pub networks: BTreeMap<Vni, NetworkRecord>,
+    pub networks: OrdMap<Vni, NetworkRecord>,
     /// Machines.
-    pub machines: BTreeMap<MachineId, MachineRecord>,
+    pub machines: OrdMap<MachineId, MachineRecord>,
     /// Services by (tenant, name).
-    pub services: BTreeMap<(Name, Name), ServiceRecord>,
+    pub services: OrdMap<(Name, Name), ServiceRecord>,
     /// Volumes and their snapshots.
-    pub volumes: BTreeMap<VolumeId, VolumeRecord>,
+    pub volumes: OrdMap<VolumeId, VolumeRecord>,
     /// Certificates by (tenant, domain). Shared with copies.
-    pub certificates: BTreeMap<(Name, String), Arc<CertificateRecord>>,
+    pub certificates: OrdMap<(Name, String), Arc<CertificateRecord>>,
     /// Accounts at ACME servers by their directories.
-    pub accounts: BTreeMap<String, AcmeAccount>,
+    pub accounts: OrdMap<String, AcmeAccount>,
     /// Secrets by (tenant, name). Shared with copies.
-    pub secrets: BTreeMap<(Name, Name), Arc<SecretRecord>>,
+    pub secrets: OrdMap<(Name, Name), Arc<SecretRecord>>,
     /// Parts of the keys with which secrets are encrypted, by number.
-    pub secret_keys: BTreeMap<u64, SecretKey>,
+    pub secret_keys: OrdMap<u64, SecretKey>,
     /// Problems that were noted and have not ended.
-    pub troubles: BTreeMap<TroubleKey, TroubleRecord>,
+    pub troubles: OrdMap<TroubleKey, TroubleRecord>,
     /// Members by (tenant, name).
-    pub members: BTreeMap<(Name, Name), MemberRecord>,
+    pub members: OrdMap<(Name, Name), MemberRecord>,
     /// Tokens of the admin API.
-    pub api_tokens: BTreeMap<TokenId, ApiTokenRecord>,
+    pub api_tokens: OrdMap<TokenId, ApiTokenRecord>,
     /// The latest audit entries, oldest first. Like the answers below they are shared with copies, since they are many
     /// and never change.
-    pub audit: VecDeque<Arc<AuditEntry>>,
+    pub audit: Vector<Arc<AuditEntry>>,
     /// Answers to requests with an idempotency key.
-    pub(crate) idempotency: BTreeMap<IdempotencyKey, Arc<IdempotencyRecord>>,
+    pub(crate) idempotency: OrdMap<IdempotencyKey, Arc<IdempotencyRecord>>,
     /// The same answers in the order of their entries, for removing the oldest.
-    pub(crate) idempotency_order: VecDeque<Arc<IdempotencyRecord>>,
+    pub(crate) idempotency_order: Vector<Arc<IdempotencyRecord>>,
     /// Data that is derived from the records above.
     pub(crate) index: claims::Index,
 }
@@ -267,7 +268,7 @@ impl State {
             api_tokens: self.api_tokens.clone(),
             audit: self.audit.clone(),
             idempotency_order: self.idempotency_order.clone(),
-            idempotency: BTreeMap::new(),
+            idempotency: OrdMap::new(),
             index: claims::Index::default(),
         }
     }
@@ -290,7 +291,7 @@ impl State {
     /// The machines of a tenant by name, without those of tenants below it.
     pub fn machines_of(&self, tenant: &Name) -> impl Iterator<Item = &MachineRecord> + '_ {
         let names = self.index.machine_names.get(tenant);
-        names.into_iter().flat_map(BTreeMap::values).filter_map(|id| self.machines.get(id))
+        names.into_iter().flat_map(OrdMap::values).filter_map(|id| self.machines.get(id))
     }
 
     /// The machines that a node owns.
@@ -341,6 +342,12 @@ impl State {
     fn revision(&self) -> u64 {
         self.settings.index
     }
+}
+
+/// Removes the records for which `stays` is false.
+fn retain<K: Ord + Clone, V: Clone>(records: &mut OrdMap<K, V>, stays: impl Fn(&K, &V) -> bool) {
+    let gone: Vec<K> = records.iter().filter(|(key, record)| !stays(key, record)).map(|(key, _)| key.clone()).collect();
+    gone.iter().for_each(|key| drop(records.remove(key)));
 }
 
 /// Checks the caller's `If-Match`.

@@ -14,7 +14,7 @@ use fabric::records;
 use fabric::rpc::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{State, check_name, check_revision};
+use super::{State, check_name, check_revision, retain};
 use crate::codes;
 use crate::command::{Outcome, Resealed, SecretAsk, SecretKey, SecretKeyV1};
 
@@ -96,7 +96,7 @@ impl State {
 
     /// Number of the key part with which secrets are encrypted now; 0 before the first one.
     pub fn secret_key(&self) -> u64 {
-        self.secret_keys.last_key_value().map_or(0, |(number, _)| *number)
+        self.secret_keys.get_max().map_or(0, |(number, _)| *number)
     }
 
     fn known_secret(&self, tenant: &Name, name: &Name) -> Result<&Arc<SecretRecord>, Refusal> {
@@ -263,6 +263,6 @@ impl State {
         let newest = self.secret_key();
         let used: BTreeSet<u64> =
             self.secrets.values().flat_map(|secret| &secret.versions).map(|version| version.key).collect();
-        self.secret_keys.retain(|number, _| *number == newest || used.contains(number));
+        retain(&mut self.secret_keys, |number, _| *number == newest || used.contains(number));
     }
 }

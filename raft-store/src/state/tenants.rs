@@ -5,7 +5,7 @@ use fabric::limits::TENANTS_MAX;
 use fabric::model::{Limit, Name, Quota, Resources, TenantRecord};
 use fabric::rpc::Refusal;
 
-use super::{State, Usage, check_name, check_revision, words};
+use super::{State, Usage, check_name, check_revision, retain, words};
 use crate::codes;
 use crate::command::Outcome;
 use crate::limits::TENANT_DEPTH_MAX;
@@ -96,11 +96,11 @@ impl State {
             }
         }
         self.tenants.remove(name);
-        self.certificates.retain(|(tenant, _), _| tenant != name);
-        self.secrets.retain(|(tenant, _), _| tenant != name);
-        self.troubles.retain(|key, _| key.tenant.as_ref() != Some(name));
-        self.members.retain(|(tenant, _), _| tenant != name);
-        self.api_tokens.retain(|_, token| token.tenant.as_ref() != Some(name));
+        retain(&mut self.certificates, |(tenant, _), _| tenant != name);
+        retain(&mut self.secrets, |(tenant, _), _| tenant != name);
+        retain(&mut self.troubles, |key, _| key.tenant.as_ref() != Some(name));
+        retain(&mut self.members, |(tenant, _), _| tenant != name);
+        retain(&mut self.api_tokens, |_, token| token.tenant.as_ref() != Some(name));
         Ok(Outcome::Removed)
     }
 

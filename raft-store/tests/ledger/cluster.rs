@@ -70,7 +70,7 @@ fn a_lost_leader_is_replaced_and_no_acknowledged_write_is_lost() {
         for at in 0..3 {
             cluster.ledger(at).linearizable().await.unwrap();
             let missing =
-                cluster.read(at, |state| acknowledged.iter().filter(|name| !state.tenants.contains_key(name)).count());
+                cluster.read(at, |state| acknowledged.iter().filter(|name| !state.tenants.contains_key(*name)).count());
             assert_eq!(missing, 0, "on host {at}");
         }
     });

@@ -30,7 +30,7 @@ pub fn machine(n: u8, owner: u8) -> MachineRecord {
 /// A state of these machines alone.
 pub fn state(machines: [MachineRecord; 2]) -> State {
     let mut state = State::default();
-    state.machines = machines.map(|machine| (machine.id, machine)).into();
+    state.machines = machines.map(|machine| (machine.id, machine)).into_iter().collect();
     state
 }
 

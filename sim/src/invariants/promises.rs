@@ -109,7 +109,7 @@ mod tests {
             let mut other = machine(2, 2);
             change(other.placement.as_mut().unwrap());
             let mut state = state([machine(1, 1), other]);
-            state.nodes = [1, 2].map(|n| (node(n), node_record(n))).into();
+            state.nodes = [1, 2].map(|n| (node(n), node_record(n))).into_iter().collect();
             over_capacity(&state)
         };
         assert_eq!(judged(|_| {}), None);

@@ -35,7 +35,6 @@ fn unsettled(state: &State, service: &ServiceRecord) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
     use fabric::ids::{Digest, MachineId};
     use fabric::model::{MachineSpec, Rollout, ServiceMember, ServiceSpec};
@@ -57,7 +56,7 @@ mod tests {
             ..ServiceRecord::new(key, spec, Digest([0; 32]), 0)
         };
         state.settings.at_ms = at_ms;
-        state.services = BTreeMap::from([((service.tenant.clone(), service.name.clone()), service)]);
+        state.services.insert((service.tenant.clone(), service.name.clone()), service);
         state
     }
 

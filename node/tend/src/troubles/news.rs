@@ -96,7 +96,7 @@ pub async fn run(context: Arc<Context>) {
             continue;
         }
         let seen = look(cluster, &context.hosting).await;
-        let told = cluster.ledger.read(|state| state.troubles.clone());
+        let told = cluster.ledger.read(|state| state.troubles.clone().into_iter().collect());
         let now = (cluster.clock.boottime(), cluster.ledger.now_ms());
         for ask in pending.news(now, &told, &seen.unwell.troubles) {
             if let Err(refusal) = cluster.submit(Command::Trouble(Box::new(ask))).await {

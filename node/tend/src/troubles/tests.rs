@@ -380,7 +380,7 @@ fn a_certificate_in_use_that_ends_soon_is_told() {
             not_before_ms: 0,
             revision: 1,
         };
-        wished.certificates = [((record.tenant.clone(), domain.to_owned()), Arc::new(record))].into();
+        wished.certificates = [((record.tenant.clone(), domain.to_owned()), Arc::new(record))].into_iter().collect();
         told(&wished, &observed).pop().unwrap_or_default()
     };
     assert_eq!(with("shop.example.org", 30, None), "");
