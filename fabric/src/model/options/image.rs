@@ -24,6 +24,8 @@ pub struct ImageConfig {
     pub volumes: Vec<String>,
     /// How the program's health is checked.
     pub health: HealthCheck,
+    /// The shell for the line of a health check, with its arguments; empty means `/bin/sh -c`.
+    pub shell: Vec<String>,
     /// Its labels.
     pub labels: Labels,
 }
@@ -37,6 +39,8 @@ impl ImageConfig {
             None if spec.command.is_empty() => (&self.entrypoint, &self.command),
             None => (&self.entrypoint, &spec.command),
         };
+        // `ENTRYPOINT [""]` takes that of the image below away.
+        let entrypoint = if *entrypoint == [""] { &[] } else { &entrypoint[..] };
         entrypoint.iter().chain(command).cloned().collect()
     }
 
@@ -45,11 +49,17 @@ impl ImageConfig {
         let first = |own: &String, image: &String| if own.is_empty() { image.clone() } else { own.clone() };
         let own = &spec.options;
         let program = self.command_of(spec).into_iter().next().unwrap_or_default();
+        let mut health = own.health.over(&self.health);
+        if let ([form, line], false) = (&health.test[..], self.shell.is_empty())
+            && form == "CMD-SHELL"
+        {
+            health.test = [&["CMD".to_owned()], &self.shell[..], std::slice::from_ref(line)].concat();
+        }
         MachineOptions {
             user: first(&own.user, &self.user),
             workdir: first(&own.workdir, &self.workdir),
             stop_signal: first(&own.stop_signal, &self.stop_signal),
-            health: own.health.over(&self.health),
+            health,
             init: if own.init == Init::Auto { Init::of(&program) } else { own.init },
             ..own.clone()
         }
@@ -77,6 +87,16 @@ mod tests {
         assert_eq!(of(None, &["check"]), words(&["/run", "-v", "check"]));
         assert_eq!(of(Some(&["/bin/sh"]), &[]), words(&["/bin/sh"]));
         assert_eq!(of(Some(&[]), &["ls", "/"]), words(&["ls", "/"]));
+        let emptied = ImageConfig { entrypoint: words(&[""]), ..image.clone() };
+        assert_eq!(emptied.command_of(&MachineSpec::new("web".parse().unwrap())), words(&["serve"]));
+    }
+
+    #[test]
+    fn the_line_of_a_health_check_runs_in_the_images_shell() {
+        let image = ImageConfig { shell: words(&["/bin/bash", "-ec"]), ..Default::default() };
+        let mut spec = MachineSpec::new("web".parse().unwrap());
+        spec.options.health.test = words(&["CMD-SHELL", "true"]);
+        assert_eq!(image.options_of(&spec).health.test, words(&["CMD", "/bin/bash", "-ec", "true"]));
     }
 
     #[test]

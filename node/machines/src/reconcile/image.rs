@@ -18,6 +18,7 @@ pub(crate) fn told_by(image: config::ImageConfig) -> ImageConfig {
         exposed_ports: image.exposed_ports,
         volumes: image.volumes,
         health: image.health_check.map(check).unwrap_or_default(),
+        shell: image.shell,
         labels: image.labels,
     }
 }

@@ -46,7 +46,7 @@ impl Tally {
         if passed {
             (self.health, self.failures, self.counted) = (Health::Healthy, 0, now);
             self.has_passed = true;
-        } else if now >= self.begun + self.start_period && now >= self.counted + self.interval {
+        } else if (self.has_passed || now >= self.begun + self.start_period) && now >= self.counted + self.interval {
             (self.failures, self.counted) = (self.failures + 1, now);
             if self.failures >= self.retries {
                 self.health = Health::Unhealthy;
@@ -105,6 +105,8 @@ mod tests {
         assert_eq!(until(Health::Unhealthy, &patient, |_| false), second(160));
         // A program that has answered before gets as much time.
         assert!(until(Health::Unhealthy, &check(), |now| now < second(2)) >= second(90));
+        // Its first answer ends the start period.
+        assert!(until(Health::Unhealthy, &patient, |now| now < second(2)) < second(100));
     }
 
     #[test]

@@ -33,6 +33,8 @@ pub struct ImageConfig {
     pub volumes: Vec<String>,
     /// How its health is checked.
     pub health_check: Option<HealthCheck>,
+    /// Docker's `SHELL`, which runs the line of a health check.
+    pub shell: Vec<String>,
     /// Labels.
     pub labels: BTreeMap<String, String>,
     /// Processor, as registries name it: `amd64`, `arm64`.
@@ -107,6 +109,7 @@ struct Program {
     labels: Option<BTreeMap<String, String>>,
     stop_signal: Option<String>,
     healthcheck: Option<Health>,
+    shell: Option<Words>,
 }
 
 /// Durations are in nanoseconds.
@@ -171,6 +174,7 @@ impl ImageConfig {
             exposed_ports: keys(program.exposed_ports),
             volumes: keys(program.volumes),
             health_check: program.healthcheck.map(HealthCheck::from),
+            shell: program.shell.map(Vec::from).unwrap_or_default(),
             labels: program.labels.unwrap_or_default(),
             architecture: file.architecture.unwrap_or_default(),
             variant: file.variant.unwrap_or_default(),
