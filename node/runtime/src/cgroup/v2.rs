@@ -61,6 +61,8 @@ fn weight(cpu_millis: u32) -> u64 {
 
 /// Weight of one core, and that which a service has by default.
 const WEIGHT: u64 = 100;
+/// Maximum weight for BFQ, which has a file of its own.
+const BFQ_WEIGHT_MAX: u64 = 1_000;
 /// Maximum weight of a group.
 const WEIGHT_MAX: u64 = 10_000;
 
@@ -103,6 +105,7 @@ impl Group for V2 {
         write(&self.dir.join("cpu.weight"), weight(limits.cpu_millis).to_string())?;
         // Only has an effect if the host shares its disks by weight, with BFQ or io.cost.
         let _ = write(&self.dir.join("io.weight"), weight(limits.cpu_millis).to_string());
+        let _ = write(&self.dir.join("io.bfq.weight"), weight(limits.cpu_millis).min(BFQ_WEIGHT_MAX).to_string());
         if let Some(cap) = limits.burst_cpu_millis {
             let quota = (u64::from(cap) * PERIOD_MICROS / 1000).max(1000);
             write(&self.dir.join("cpu.max"), format!("{quota} {PERIOD_MICROS}"))?;
