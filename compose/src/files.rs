@@ -65,7 +65,8 @@ pub fn text(files: &dyn Files, path: &str) -> Result<String> {
     if bytes.len() > FILE_BYTES_MAX {
         return Err(unreadable(format!("it is larger than {} MiB", FILE_BYTES_MAX >> 20)));
     }
-    decode(path, bytes)
+    // Some programs end lines by a carriage return alone.
+    decode(path, bytes).map(|text| if text.contains('\n') { text } else { text.replace('\r', "\n") })
 }
 
 /// Decodes UTF-8 and UTF-16. PowerShell writes UTF-16 with a byte order mark; other programs write it without one, and
@@ -156,6 +157,8 @@ mod tests {
         assert_eq!(decode("f", b"\xef\xbb\xbfa: 1".to_vec()).as_deref(), Ok("a: 1"));
         let told = decode("f", b"a: 1\nb: \xfc".to_vec()).unwrap_err().to_string();
         assert_eq!(told, "f:2:4: this character is not UTF-8");
+        let files: BTreeMap<String, String> = [("/.env".to_owned(), "A=1\rB=2\r".to_owned())].into();
+        assert_eq!(text(&files, "/.env").as_deref(), Ok("A=1\nB=2\n"));
     }
 
     #[test]
