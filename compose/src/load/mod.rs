@@ -233,7 +233,8 @@ impl Loader<'_> {
                 return Err(wrong(format!("{remote} is not on this host: copy it, and name the copy")));
             }
             if let Some(again) = paths.iter().find(|path| above.contains(path)) {
-                return Err(wrong(format!("files include each other in a circle: {} -> {again}", above.join(" -> "))));
+                let words = format!("files include each other in a circle: {} -> {again}", above.join(" -> "));
+                return Err(wrong(words).hint("take this include out: the file is part of the project already"));
             }
             let folder = include.text_of("project_directory").map(|folder| site.path(folder));
             let folder = folder.unwrap_or_else(|| disk::folder(first).to_owned());
