@@ -45,8 +45,7 @@ fn resolved(file: &Path) -> Result<Project> {
 fn below(folder: &Path) -> Vec<PathBuf> {
     let (mut found, mut open) = (vec![], vec![folder.to_owned()]);
     while let Some(folder) = open.pop() {
-        // The folder may be missing, as it is beside a worktree.
-        for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+        for entry in std::fs::read_dir(folder).unwrap().flatten() {
             match entry.path() {
                 path if path.is_dir() => open.push(path),
                 path if path.extension().is_some_and(|kind| kind == "yaml") => found.push(path),
@@ -54,6 +53,7 @@ fn below(folder: &Path) -> Vec<PathBuf> {
             }
         }
     }
+    assert!(!found.is_empty(), "{} has no compose files", folder.display());
     found.sort();
     found
 }

@@ -302,12 +302,12 @@ mod tests {
     use super::super::project::FILE;
     use super::*;
 
-    /// The keys of a part of the specification's schema, or none if the schema is not available beside the repository.
+    /// The keys of a part of the specification's schema, which lies beside the repository.
     #[expect(clippy::disallowed_methods, reason = "this test reads the schema")]
-    fn specified(part: &str) -> Option<BTreeSet<String>> {
+    fn specified(part: &str) -> BTreeSet<String> {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/compose/spec/compose-spec.schema.json");
-        let schema: Value = serde_json::from_slice(&std::fs::read(path).ok()?).unwrap();
-        Some(schema.pointer(part).unwrap().as_object().unwrap().keys().cloned().collect())
+        let schema: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+        schema.pointer(part).unwrap().as_object().unwrap().keys().cloned().collect()
     }
 
     #[test]
@@ -321,7 +321,7 @@ mod tests {
             ("/$defs/deployment/properties/resources/properties/reservations/properties", RESERVATIONS),
         ] {
             let known: BTreeSet<String> = keys.iter().map(|key| key.0.to_owned()).collect();
-            assert_eq!(known, specified(part).unwrap_or_else(|| known.clone()), "{part}");
+            assert_eq!(known, specified(part), "{part}");
         }
     }
 
