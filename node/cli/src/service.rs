@@ -68,13 +68,18 @@ fn state(service: &Service, now_ms: u64) -> String {
     let because = |why: Option<&String>| why.map_or_else(String::new, |why| format!(" ({why})"));
     if let Some(job) = &service.spec.job {
         let last = service.runs.last();
-        return match last.map(|run| (run.ended_ms, &run.failure)) {
+        let words = match last.map(|run| (run.ended_ms, &run.failure)) {
             None if job.schedule.is_some() => format!("job, runs at {}", job.schedule.as_deref().unwrap_or_default()),
             None => "job, about to begin".into(),
             Some((None, _)) => "job, running".into(),
             Some((Some(ended), None)) => format!("job, done {}", human::age(now_ms, ended)),
             Some((Some(ended), why)) => format!("job, failed {}{}", human::age(now_ms, ended), because(why.as_ref())),
         };
+        let (schedule, time_zone) = (job.schedule.clone(), job.time_zone.clone());
+        let next =
+            smartnode_settings::due::next_of(&fabric::model::Job { schedule, time_zone, ..Default::default() }, now_ms);
+        let wait = |next: u64| human::duration(std::time::Duration::from_millis(next.saturating_sub(now_ms)));
+        return next.map_or(words.clone(), |next| format!("{words}; next in {}", wait(next)));
     }
     let reason = service.rollout.reason.as_ref();
     match service.rollout.state {
@@ -266,8 +271,11 @@ mod tests {
         };
         assert_eq!(service(json!({})).cells(1)[1..3], ["3/3", "rolled back (web-4: no luck)"]);
         let job = json!({"machine": {"image": "http"}, "job": {"schedule": "@daily"}});
-        assert_eq!(state(&service(json!({"spec": job})), 1), "job, runs at @daily");
+        assert_eq!(state(&service(json!({"spec": job})), 82_800_000), "job, runs at @daily; next in 1h 0m");
         let run = json!({"number": 1, "due_ms": 1, "begun_ms": 1, "tries": 1, "ended_ms": 1, "failure": "no luck"});
-        assert_eq!(state(&service(json!({"spec": job, "runs": [run]})), 61_001), "job, failed 1m ago (no luck)");
+        assert_eq!(
+            state(&service(json!({"spec": job, "runs": [run]})), 61_001),
+            "job, failed 1m ago (no luck); next in 23h 58m"
+        );
     }
 }
