@@ -99,6 +99,8 @@ pub const MAIN: &str = "smartnode:main";
 /// Loads a library module that was not imported at the start, and returns its exports. Library modules never wait, so
 /// they have run completely afterwards.
 pub fn load<'js>(ctx: Ctx<'js>, name: String) -> Result<Object<'js>> {
+    // The parser leaves an error behind where it has first taken a pattern for a division, as in `if (a) /#/.test(b)`.
+    ctx.catch();
     let mut library = LIBRARY;
     let (module, ended) = library.load(&ctx, &name, None)?.eval()?;
     ended.result::<()>().transpose()?;

@@ -2,7 +2,8 @@
 
 use super::*;
 
-const PROGRAMS: [(&str, &str); 12] = [
+const PROGRAMS: [(&str, &str); 13] = [
+    (r#"if (1) /^#/.test("x"); return (1234).toLocaleString("en-US");"#, "1,234"),
     (
         r#"const date = new Date(Date.UTC(2024, 1, 29, 13, 14, 15)); const money = { style: "currency", currency: "USD" };
            return [new Date(0).toLocaleDateString(undefined, { year: "numeric" }), date.toLocaleString("de-DE", { timeZone: "Europe/Berlin" }),
