@@ -105,6 +105,7 @@ fn what_was_deleted_or_written_last_comes_back() {
     // Its name is free at once, and a new volume with that name does not affect the old content.
     write(&cluster, "n3", "data", "new");
     let id = kept(&cluster, "data", "deleted");
+    cluster.cli(1, &["leave", "--dry-run"]).expect(0, &["n2 keeps an old content of volume data (deleted)", &id]);
     cluster.cli(0, &["volume", "kept", "restore", &id, "--yes"]).expect(5, &["another one", "--to NAME"]);
     cluster.cli(2, &["volume", "kept", "restore", &id, "--to", "look", "--yes"]).ok();
     assert_eq!([read(&cluster, "look"), read(&cluster, "data")], ["old", "new"]);

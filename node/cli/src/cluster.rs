@@ -245,6 +245,7 @@ pub async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> {
     let is_last = is_last(&status);
     let node: Answer<Node> = session.client.get(&format!("/v1/nodes/{}", segment(&status.node))).await?;
     let last = node.item.last_copies;
+    crate::kept::tell_of_node(session, &node.item.name).await;
     session.confirm(&farewell(is_last, status.machines.total, &last, &args))?;
     let body = LeaveCluster { purge: args.purge, force: args.force };
     let operation: Operation = session.write(Method::POST, "/v1/self/leave", &body).await?;

@@ -63,6 +63,17 @@ fn reason(code: &str) -> &str {
     }
 }
 
+/// Says which old contents a node keeps that is about to go. One that does not answer has none that could be restored.
+pub async fn tell_of_node(session: &mut Session, node: &str) {
+    let Ok(kept) = list_all::<KeptVolume>(session, "/v1/kept-volumes", "").await else { return };
+    for kept in kept.items.iter().filter(|kept| kept.node == node) {
+        let KeptVolume { id, volume, reason, .. } = kept;
+        session.say(&format!(
+            "{node} keeps an old content of volume {volume} ({reason}), which goes with it: smartnode volume kept restore {id}"
+        ));
+    }
+}
+
 impl Row for KeptVolume {
     const COLUMNS: &'static [&'static str] = &["id", "volume", "tenant", "node", "used", "as of", "why", "kept for"];
     fn name(&self) -> String {

@@ -194,6 +194,7 @@ pub async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliE
             // them.
             let known = session.client.get::<Answer<Node>>(&path(&node, "")).await;
             let last = known.map(|known| known.item.last_copies).unwrap_or_default();
+            crate::kept::tell_of_node(session, &node).await;
             session.confirm(&match last.is_empty() {
                 true => format!("Remove the node {node} for good"),
                 false => {
