@@ -4,5 +4,6 @@ mod databases;
 mod layouts;
 mod pair;
 mod programs;
+mod proxy;
 mod runtimes;
 mod shop;

@@ -10,6 +10,8 @@ use tokio::time::Instant;
 
 /// For this long after its start, a machine gets no connections that another one can take: its program may not listen yet.
 const STARTS: Duration = Duration::from_secs(5);
+/// Where all machines of a service are that new, those that have started this much after the first one get none.
+const LATER: Duration = Duration::from_millis(500);
 
 /// Machines that have started a moment ago, as far as this node can tell.
 #[derive(Debug, Default)]
@@ -41,13 +43,33 @@ impl Newcomers {
         for network in networks {
             prefer_ready(&mut network.neighbours, &is_unready);
             prefer_ready(&mut network.neighbours, |_, machine| self.has(machine, now));
+            self.prefer_first(&mut network.neighbours, now);
         }
+    }
+
+    /// Since when a machine runs; none if it ran at the first look.
+    fn since(&self, machine: MachineId) -> Option<Instant> {
+        self.running.as_ref().and_then(|running| *running.get(&machine)?)
     }
 
     /// Whether a machine has just started.
     fn has(&self, machine: MachineId, now: Instant) -> bool {
-        let since = self.running.as_ref().and_then(|running| *running.get(&machine)?);
-        since.is_some_and(|since| now.duration_since(since) < STARTS)
+        self.since(machine).is_some_and(|since| now.duration_since(since) < STARTS)
+    }
+
+    /// Leaves the first of the machines that have just started, as when one update follows another.
+    fn prefer_first(&self, neighbours: &mut [Neighbour], now: Instant) {
+        let new = |it: &Neighbour| {
+            let since = self.since(it.machine).filter(|_| it.runs && self.has(it.machine, now));
+            Some((it.labels.get(SERVICE_LABEL)?.to_ascii_lowercase(), since?))
+        };
+        let mut first = BTreeMap::new();
+        for (service, since) in neighbours.iter().filter_map(new) {
+            first.entry(service).and_modify(|first: &mut Instant| *first = since.min(*first)).or_insert(since);
+        }
+        for neighbour in neighbours {
+            neighbour.runs &= new(neighbour).is_none_or(|(service, since)| since < first[&service] + LATER);
+        }
     }
 }
 
@@ -97,6 +119,17 @@ mod tests {
         assert_eq!(found(["web", "WEB", "db"], &[]), [true; 3]);
         assert_eq!(found(["web", "WEB", "db"], &[1, 3]), [false, true, true]);
         assert_eq!(found(["web", "WEB", "db"], &[1, 2]), [true; 3]);
+    }
+
+    #[test]
+    fn of_machines_that_are_all_new_the_first_ones_serve() {
+        let (begin, mut machines) = (Instant::now(), [1, 2, 3].map(|number| neighbour(number, "web")));
+        let mut newcomers = Newcomers::default();
+        for (running, at) in [(0, begin), (1, begin), (2, begin + LATER / 2), (3, begin + LATER * 2)] {
+            newcomers.look(machines[..running].iter(), at);
+        }
+        newcomers.prefer_first(&mut machines, begin + LATER * 3);
+        assert_eq!(machines.map(|machine| machine.runs), [true, true, false]);
     }
 
     #[test]
