@@ -103,7 +103,7 @@ pub fn failover(voice: &Voice) -> Result<Vec<Row>> {
 /// The time until a database continues on another node with a copy of its volume.
 pub fn database(voice: &Voice) -> Result<Vec<Row>> {
     let what = "the same kill to its PostgreSQL database answering elsewhere with its data, which has a copy";
-    let mut row = Row::new("database", what, "ms", &[Aim::at_most(Statistic::P95, 10_000.0)]);
+    let mut row = Row::new("database", what, "ms", &[Aim::at_most(Statistic::P95, 6_000.0)]);
     row.note("a copy every second; a client asks a node that lives for the number of rows, again after 300 ms at most");
     let mut cluster = Cluster::of(3, "bdata");
     cluster.pack_postgres(0);
