@@ -29,6 +29,14 @@ pub const NO_NODE: &str = "no-node";
 pub const VOTES: &str = "votes";
 /// The command is about an earlier placement (epoch) of the machine.
 pub const STALE_EPOCH: &str = "stale-epoch";
+/// The order of a project or an app has ended, or has another runner.
+pub const ORDER_OVER: &str = "order-over";
+/// An operation was cancelled, or a later one has taken its place.
+pub const CANCELLED: &str = "cancelled";
+/// The programs of a project do not do what it waits for.
+pub const FAILED: &str = "failed";
+/// A change would lose data, and the request does not accept that.
+pub const LOSS: &str = "loss";
 /// The machine has an owner already.
 pub const PLACED: &str = "placed";
 /// The machine has no owner.

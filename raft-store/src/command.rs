@@ -10,6 +10,7 @@
 
 mod access;
 mod answer;
+mod deploy;
 mod door;
 mod secret;
 mod service;
@@ -32,6 +33,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 pub use access::*;
 pub use answer::*;
+pub use deploy::*;
 pub use door::*;
 pub use secret::*;
 pub use service::*;
@@ -519,6 +521,8 @@ pub enum CommandV1 {
     Trouble(Box<TroubleAsk>),
     /// A request about members and tokens of the admin API.
     Access(Box<AccessAsk>),
+    /// A request about a project or an app.
+    Deploy(Box<Deploy>),
 }
 /// Current version of a command.
 pub type Command = CommandV1;
@@ -575,6 +579,7 @@ impl CommandV1 {
             Setting(ask) => ask.verb(),
             Trouble(ask) => ask.verb(),
             Access(ask) => ask.verb(),
+            Deploy(deploy) => deploy.verb(),
         }
     }
 
@@ -631,6 +636,7 @@ impl CommandV1 {
             Setting(ask) => ask.about(),
             Trouble(ask) => ask.about(),
             Access(ask) => ask.about(),
+            Deploy(deploy) => format!("{}/{}", deploy.key.tenant, deploy.about()),
         }
     }
 
@@ -657,7 +663,7 @@ impl CommandV1 {
             CommandV1::Volume(command) => command.needs_level(),
             CommandV1::Door { .. } | CommandV1::Secret(_) => 3,
             CommandV1::Setting(ask) => ask.needs_level(),
-            CommandV1::Trouble(_) | CommandV1::Access(_) => 4,
+            CommandV1::Trouble(_) | CommandV1::Access(_) | CommandV1::Deploy(_) => 4,
             CommandV1::CreateMachine { spec, .. } if spec.publish.len() > PUBLISH_MAX_OF_LEVEL_2 => {
                 spec.options.needs_level().max(3)
             }

@@ -16,8 +16,8 @@ use thiserror::Error;
 
 use crate::command::{AcmeAccount, SecretKey};
 use crate::state::{
-    AbsenceRecord, ApiTokenRecord, AuditEntry, CaRecord, CertificateRecord, FormerNodeRecord, IdempotencyRecord,
-    MemberRecord, PlacedRecord, SecretRecord, Settings, State, TokenRecord, TroubleRecord,
+    AbsenceRecord, ApiTokenRecord, AuditEntry, CaRecord, CertificateRecord, DeploymentRecord, FormerNodeRecord,
+    IdempotencyRecord, MemberRecord, PlacedRecord, SecretRecord, Settings, State, TokenRecord, TroubleRecord,
 };
 
 /// The last record of a snapshot.
@@ -141,6 +141,7 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         troubles,
         members,
         api_tokens,
+        deployments,
         audit,
         idempotency: _, // the same records as in the next field
         idempotency_order: answers,
@@ -166,6 +167,7 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         .chain(frames(troubles.values()))
         .chain(frames(members.values()))
         .chain(frames(api_tokens.values()))
+        .chain(frames(deployments.values().map(|record| &**record)))
         .chain(frames(answers.iter().map(|answer| &**answer)))
         .chain(frames(audit.iter().map(|entry| &**entry)))
 }
@@ -326,6 +328,7 @@ impl State {
             TroubleRecord => |r| self.troubles.insert(r.key.clone(), r),
             MemberRecord => |r| self.members.insert((r.tenant.clone(), r.name.clone()), r),
             ApiTokenRecord => |r| self.api_tokens.insert(r.id, r),
+            DeploymentRecord => |r| self.deployments.insert(r.key.clone(), r.into()),
             IdempotencyRecord => |r| self.keep_answer(r),
             AuditEntry => |r| self.audit.push_back(r.into()),
         );

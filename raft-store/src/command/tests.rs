@@ -71,7 +71,8 @@ fn samples() -> Vec<Command> {
     ];
     let of_tenants = samples_of_services().into_iter().chain(samples_of_doors()).chain(samples_of_secrets());
     let troubles = [trouble("db", true), trouble("db", false)];
-    let others = samples_of_settings().into_iter().chain(troubles).chain(samples_of_access());
+    let others =
+        samples_of_settings().into_iter().chain(troubles).chain(samples_of_access()).chain(samples_of_deployments());
     commands.into_iter().chain(of_tenants).chain(others).collect()
 }
 
@@ -146,6 +147,19 @@ fn samples_of_access() -> [Command; 4] {
         access(AccessAsk::CreateToken(order)),
         access(AccessAsk::RevokeToken { id: TokenId([1; 8]) }),
     ]
+}
+
+fn samples_of_deployments() -> [Command; 6] {
+    let (turn, ending) = (turn(1, 2), Ending { notes: vec!["done".into()], error: None });
+    [
+        DeployAsk::Stage { order: turn.order, at: 3, bytes: vec![7] },
+        DeployAsk::Begin(begin_order(1, 5)),
+        DeployAsk::Claim(turn),
+        step(turn, create_service("web", 1)),
+        DeployAsk::End { turn, ending },
+        DeployAsk::Cancel { order: turn.order },
+    ]
+    .map(|ask| deploy("shop", ask))
 }
 
 fn framed(command: Command) -> Vec<u8> {
@@ -267,6 +281,12 @@ put-member b4466c733a
 remove-member eb4b6eecc1
 create-api-token e90bfbea10
 revoke-api-token fa11272e3d
+stage-order a8655bcead
+begin-order 9ff20e8d60
+claim-order 5d49c9ecfd
+step-order 10f2917aed
+end-order 916e0f8c20
+cancel-order 0487d4c420
 ";
 
 #[test]

@@ -63,6 +63,7 @@ fn every_kind_of_record_comes_back() {
     world.ok(setting(SettingAsk::Balance { after_ms: Some(60_000) }));
     world.ok(setting(SettingAsk::Rebalance { machines: vec![machine_id(1)], reason: String::new() }));
     world.ok(trouble("n3", true));
+    world.ok(deploy("shop", crate::command::DeployAsk::Begin(begin_order(1, 0))));
     world.ok(put_member("default", "anna", AccessRole::Admin));
     world.ok(access(AccessAsk::CreateToken(api_token(1, Some("default"), AccessRole::Viewer))));
     let (actor, key) = (Actor::fabric(node_id(1)), Some(IdempotencyKey([1; 16])));
@@ -74,6 +75,10 @@ fn every_kind_of_record_comes_back() {
     assert_eq!((back.settings.later.balance_after_ms, back.settings.later.balanced.len()), (Some(60_000), 1));
     assert_eq!(back.images[&(name("default"), name("nginx"))].source.reference, "docker.io/library/nginx:1.27");
     assert_eq!(from_records(to_records(&world.state.records(), CaKeys::With)), Ok(back));
+    has_every_kind_of_record(world.state);
+}
+
+fn has_every_kind_of_record(state: State) {
     let State {
         settings,
         cas,
@@ -96,16 +101,17 @@ fn every_kind_of_record_comes_back() {
         troubles,
         members,
         api_tokens,
+        deployments,
         audit,
         idempotency,
         idempotency_order,
         index: _,
-    } = world.state;
+    } = state;
     let counts = [cas.len(), nodes.len(), absences.len(), placed.len(), tombstones.len(), tokens.len(), tenants.len()];
     let more = [images.len(), networks.len(), machines.len(), services.len(), volumes.len()];
     let told = [audit.len(), idempotency.len(), idempotency_order.len()];
     let given = [certificates.len(), accounts.len(), secrets.len(), secret_keys.len()];
-    let noted = [former_nodes.len(), troubles.len(), members.len(), api_tokens.len()];
+    let noted = [former_nodes.len(), troubles.len(), members.len(), api_tokens.len(), deployments.len()];
     let all = [&counts[..], &more, &told, &given, &noted].concat();
     assert!(settings.index > 0 && all.iter().all(|count| *count > 0), "{all:?}");
 }

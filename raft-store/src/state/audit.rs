@@ -215,6 +215,7 @@ impl State {
             },
             Trouble(ask) => (troubles::tenant(ask).cloned(), ask.about()),
             Access(ask) => self.subject_of_access(ask),
+            Deploy(deploy) => (Some(deploy.key.tenant.clone()), deploy.about()),
             RevokeToken { .. } | SetFeatureLevel { .. } | AddCa { .. } => (None, command.about()),
         }
     }

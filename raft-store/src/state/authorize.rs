@@ -126,6 +126,7 @@ impl State {
                 SettingAsk::Quota { tenant, .. } => tenant != actor && self.is_within(tenant, actor),
                 _ => false,
             },
+            Deploy(deploy) => deploy.is_of_clients() && self.is_within(&deploy.key.tenant, actor),
             Access(ask) => match &**ask {
                 AccessAsk::PutMember { tenant, .. } | AccessAsk::RemoveMember { tenant, .. } => {
                     self.is_within(tenant, actor)

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use fabric::ids::{MachineId, NodeId, VolumeId};
+use fabric::ids::{MachineId, NodeId, OperationId, VolumeId};
 use fabric::model::check::share_address;
 use fabric::model::{
     Capacity, Desired, Domain, MachineRecord, MachineSpec, Name, Placement, PortKind, Resources, SERVICE_LABEL,
@@ -26,6 +26,7 @@ use super::networks::Members;
 use super::services::Key;
 use super::{PlacedRecord, State};
 use crate::codes;
+use crate::command::DeploymentKey;
 
 /// Resources that one node has promised to machines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -104,6 +105,10 @@ pub(crate) struct Index {
     pub volumes_on: OrdMap<NodeId, BTreeSet<VolumeId>>,
     /// Volumes that are being made from the content of another one, by that other volume.
     pub made_from: OrdMap<VolumeId, BTreeSet<VolumeId>>,
+    /// The deployment of each order.
+    pub orders: OrdMap<OperationId, DeploymentKey>,
+    /// Deployments with an order that is under way.
+    pub deploying: OrdSet<DeploymentKey>,
 }
 
 /// Nodes on which a placement reserves resources, besides the owner.
@@ -445,6 +450,7 @@ impl State {
         for volume in self.volumes.values() {
             fresh.put_volume(volume.clone());
         }
+        self.deployments.values().for_each(|record| fresh.put_deployment(record.clone()));
         fresh.index
     }
 

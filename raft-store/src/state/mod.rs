@@ -11,6 +11,7 @@ mod authorize;
 mod certificates;
 mod claims;
 mod cluster;
+mod deployments;
 mod disks;
 mod groups;
 mod images;
@@ -45,6 +46,7 @@ use imbl::{OrdMap, Vector};
 pub use access::*;
 pub use certificates::*;
 pub use claims::{NodeClaims, Usage};
+pub use deployments::*;
 pub use disks::DISK_AWAY;
 pub use groups::Company;
 pub use moving::KeyedMove;
@@ -55,7 +57,7 @@ pub use troubles::*;
 pub use words::{bytes as words_of_bytes, cores as words_of_cores};
 
 use crate::codes;
-use crate::command::{AcmeAccount, Actor, Command, CommandV1, Envelope, Outcome, SecretKey, TroubleKey};
+use crate::command::{AcmeAccount, Actor, Command, CommandV1, DeploymentKey, Envelope, Outcome, SecretKey, TroubleKey};
 
 /// Position and time of an entry in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,6 +123,8 @@ pub struct State {
     pub members: OrdMap<(Name, Name), MemberRecord>,
     /// Tokens of the admin API.
     pub api_tokens: OrdMap<TokenId, ApiTokenRecord>,
+    /// Projects and apps.
+    pub deployments: OrdMap<DeploymentKey, Arc<DeploymentRecord>>,
     /// The latest audit entries, oldest first. Like the answers below they are shared with copies, since they are many
     /// and never change.
     pub audit: Vector<Arc<AuditEntry>>,
@@ -140,6 +144,9 @@ impl State {
     /// # Errors
     /// The refusal, in the user's words.
     pub fn apply(&mut self, entry: EntryContext, envelope: &Envelope) -> Result<Outcome, Refusal> {
+        if let Some((deployment, step)) = self.step_in(envelope) {
+            return self.apply(entry, &step).inspect(|_| self.note_step(&deployment, &step.command));
+        }
         self.settings.index = entry.index;
         self.settings.at_ms = self.settings.at_ms.max(entry.at_ms);
         if let Some(answer) = self.remembered(envelope) {
@@ -221,23 +228,14 @@ impl State {
             MoveMeasured { machine, epoch, outage_ms, sync_ms } => {
                 self.move_measured(actor.node, *machine, *epoch, (*outage_ms, *sync_ms))
             }
-            Service { .. } | Volume(_) | Door { .. } | Secret(_) | Setting(_) | Trouble(_) | Access(_) => {
-                self.ask(command, actor.node)
-            }
-        }
-    }
-
-    /// Executes a command that belongs to a group of requests.
-    fn ask(&mut self, command: &Command, node: NodeId) -> Result<Outcome, Refusal> {
-        match command {
-            CommandV1::Service { tenant, name, ask } => self.ask_service(tenant, name, ask),
-            CommandV1::Volume(command) => self.volume(node, command),
-            CommandV1::Door { ask } => self.ask_door(node, ask),
-            CommandV1::Secret(ask) => self.ask_secret(ask),
-            CommandV1::Setting(ask) => self.ask_setting(ask),
-            CommandV1::Trouble(ask) => self.note_troubles(ask),
-            CommandV1::Access(ask) => self.ask_access(ask),
-            _ => Err(Refusal::internal("this command is the only one of its kind")),
+            Service { tenant, name, ask } => self.ask_service(tenant, name, ask),
+            Volume(command) => self.volume(actor.node, command),
+            Door { ask } => self.ask_door(actor.node, ask),
+            Secret(ask) => self.ask_secret(ask),
+            Setting(ask) => self.ask_setting(ask),
+            Trouble(ask) => self.note_troubles(ask),
+            Access(ask) => self.ask_access(ask),
+            Deploy(deploy) => self.ask_deploy(actor, deploy),
         }
     }
 
@@ -266,6 +264,7 @@ impl State {
             troubles: self.troubles.clone(),
             members: self.members.clone(),
             api_tokens: self.api_tokens.clone(),
+            deployments: self.deployments.clone(),
             audit: self.audit.clone(),
             idempotency_order: self.idempotency_order.clone(),
             idempotency: OrdMap::new(),

@@ -95,6 +95,8 @@ impl State {
                 self.index.children.remove(&parent);
             }
         }
+        let deployments: Vec<_> = self.deployments_of(name).map(|record| record.key.clone()).collect();
+        deployments.iter().for_each(|key| self.remove_deployment(key));
         self.tenants.remove(name);
         retain(&mut self.certificates, |(tenant, _), _| tenant != name);
         retain(&mut self.secrets, |(tenant, _), _| tenant != name);

@@ -6,6 +6,7 @@ mod audit;
 mod authorize;
 mod certificates;
 mod cluster;
+mod deployments;
 mod disks;
 mod groups;
 mod homes;
@@ -352,6 +353,26 @@ pub fn trouble(of: &str, begins: bool) -> Command {
 
 pub fn access(ask: AccessAsk) -> Command {
     Command::Access(Box::new(ask))
+}
+
+pub fn deploy(project: &str, ask: DeployAsk) -> Command {
+    let key = DeploymentKey { tenant: name("default"), kind: Deployed::Project, name: project.to_owned() };
+    Command::Deploy(Box::new(Deploy { key, ask }))
+}
+
+pub fn turn(order: u8, number: u64) -> Turn {
+    Turn { order: fabric::ids::OperationId([order; 16]), number }
+}
+
+/// Begins order `n`, which brings about version `n`.
+pub fn begin_order(n: u8, revision: u64) -> NewOrder {
+    let (id, kind, rest) = (turn(n, 1).order, "up".to_owned(), b"taskwishes".to_vec());
+    NewOrder { id, kind, version: n.into(), removes: false, rest, bytes: 10, task_bytes: 4, revision }
+}
+
+pub fn step(turn: Turn, command: Command) -> DeployAsk {
+    let envelope = Envelope { actor: Actor::fabric(node_id(1)), idempotency: None, at_ms: 0, command };
+    DeployAsk::Step { turn, frame: fabric::extension::encode(&envelope) }
 }
 
 pub fn put_member(tenant: &str, member: &str, role: AccessRole) -> Command {

@@ -301,6 +301,18 @@ fn access_command() -> impl Strategy<Value = Command> {
     asked.prop_map(access)
 }
 
+fn deploy_command() -> impl Strategy<Value = Command> {
+    let turns = || (small(), 1..3_u64).prop_map(|(order, number)| turn(order, number));
+    let asked = prop_oneof![
+        3 => (small(), 0..40_u64).prop_map(|(n, revision)| DeployAsk::Begin(begin_order(n, revision.saturating_sub(20)))),
+        1 => turns().prop_map(DeployAsk::Claim),
+        2 => (turns(), small()).prop_map(|(turn, n)| step(turn, create_service("web", n.into()))),
+        1 => turns().prop_map(|turn| DeployAsk::End { turn, ending: Ending::default() }),
+        1 => turns().prop_map(|turn| DeployAsk::Cancel { order: turn.order }),
+    ];
+    (prop_oneof![Just("shop"), Just("blog")], asked).prop_map(|(project, ask)| deploy(project, ask))
+}
+
 fn machine_command() -> impl Strategy<Value = Command> {
     use crate::command::CommandV1::*;
     let m = || small().prop_map(machine_id);
@@ -465,6 +477,7 @@ fn ask() -> impl Strategy<Value = Ask> {
             2 => service_command().boxed(),
             1 => setting_command().boxed(),
             1 => access_command().boxed(),
+            1 => deploy_command().boxed(),
         ],
         prop_oneof![6 => Just(1u8), 2 => small()],
         proptest::option::weighted(0.1, tenant()),
