@@ -8,6 +8,7 @@ pub mod export;
 pub mod files;
 mod forms;
 mod load;
+pub mod parcel;
 pub mod plan;
 mod problem;
 mod variables;

@@ -164,6 +164,7 @@ impl Machine {
 
     fn observed(&self) -> Observed {
         Observed {
+            engine: None,
             id: self.launch.id,
             image: Some(self.launch.image),
             epoch: self.launch.epoch,

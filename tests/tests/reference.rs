@@ -90,8 +90,8 @@ fn the_page_has_every_kind_of_event() {
     kinds.retain(|kind| kind.contains('-') || kind == "unwell");
     // The kind of any other command is its verb.
     let verbs = names_in(&sources, ("raft-store/src/command", "=> \"", "\""));
-    let renamed = names_in(&sources, (HAPPENINGS, " \"", "\" =>"));
-    kinds.extend(verbs.difference(&renamed).cloned());
+    let renamed = ["\" =>", "\" |"].map(|after| names_in(&sources, (HAPPENINGS, " \"", after)));
+    kinds.extend(verbs.into_iter().filter(|verb| verb.contains('-') && renamed.iter().all(|all| !all.contains(verb))));
     compare(&kinds, &named("Events"));
 }
 

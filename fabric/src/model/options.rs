@@ -17,6 +17,7 @@ use std::time::Duration;
 use super::check::Invalid;
 use super::check::rule::{ENTRY_BYTES_MAX, LIST_MAX, at_most, invalid, list, texts};
 use super::{Name, Publish};
+use crate::ids::Digest;
 use crate::limits::{COMMAND_ARGS_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX, ENV_MAX, OPTIONS_BYTES_MAX, PATH_BYTES_MAX};
 
 pub use domain::Domain;
@@ -95,6 +96,15 @@ impl Init {
     pub fn is_program(self) -> bool {
         matches!(self, Init::Program | Init::Systemd)
     }
+}
+
+/// The image with a node's own program, on that node.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct EngineImage {
+    /// Its digest.
+    pub digest: Digest,
+    /// Its unpacked directory.
+    pub root: String,
 }
 
 /// Further options of a machine's spec.
@@ -196,6 +206,12 @@ pub struct MachineOptions {
     /// Environment variables of the image that its programs don't get.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unset_env: Vec<String>,
+    /// Its entry point is the program of the node that runs it, which is laid over its image with all that it needs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub engine: bool,
+    /// Where that program is. A node fills this in when it starts the machine; the ledger never has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub engine_image: Option<EngineImage>,
     /// Fields of later versions of the program.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
@@ -217,7 +233,7 @@ impl MachineOptions {
         match self {
             _ if *self == MachineOptions::default() => 1,
             _ if *self == known_first => 2,
-            _ if self.has_own_volumes() => 4,
+            _ if self.has_own_volumes() || self.engine => 4,
             _ if !self.hostname.is_empty() || !self.unset_env.is_empty() || has_many_bytes(&self.files) => 4,
             _ => 3,
         }
@@ -241,6 +257,9 @@ impl MachineOptions {
 
     /// Checks the program, its user and its stop.
     fn check_program(&self) -> Result<(), Invalid> {
+        if self.engine_image.is_some() || (self.engine && self.entrypoint.is_some()) {
+            return Err(invalid("engine", true, "the node chooses the entry point of such a machine"));
+        }
         if let Some(entrypoint) = &self.entrypoint {
             texts("entrypoint", entrypoint, COMMAND_ARGS_MAX, COMMAND_BYTES_MAX)?;
             if entrypoint.first().is_some_and(String::is_empty) {

@@ -6,6 +6,7 @@
 //! backend.
 
 mod access;
+mod deployments;
 mod images;
 mod kept;
 mod networks;
@@ -28,6 +29,7 @@ use super::types::{
 };
 
 pub use access::*;
+pub use deployments::*;
 pub use images::*;
 pub use kept::*;
 pub use networks::*;
@@ -256,6 +258,7 @@ pub trait Backend:
     AccessBackend
     + BackupBackend
     + ClusterBackend
+    + DeploymentBackend
     + DiskBackend
     + DoorBackend
     + ImageBackend

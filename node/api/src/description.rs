@@ -143,6 +143,9 @@ fn cursor() -> Value {
 /// The bounds of a parameter that its type does not express.
 fn parameter_rule(path: &str, name: &str) -> Value {
     match name {
+        "name" if path.contains("/projects/") => json!({ "pattern": "^[a-z0-9][a-z0-9_-]*$", "maxLength": 255 }),
+        "key" if path.contains("/apps/") => json!({ "pattern": "^[A-Za-z0-9_]+$", "maxLength": 255 }),
+        "digest" => json!({ "pattern": "^[0-9a-f]{64}$" }),
         "tenant" | "name" => self::name(),
         // One host, or all names directly below one.
         "domain" => json!({ "pattern": "^([*][.])?[a-z0-9]([a-z0-9.-]*[a-z0-9])?$", "maxLength": 255 }),

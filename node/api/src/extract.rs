@@ -264,7 +264,25 @@ pub struct WaitParams {
     timeout_ms: Option<u64>,
 }
 
+/// Parameters of requests that begin an operation on a project or an app.
+#[derive(Debug, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
+pub struct PatienceParams {
+    /// The operation waits at most this long for each service, up to a day; absent stands for 60000.
+    timeout_ms: Option<u64>,
+}
+
 impl Params {
+    /// How long an operation waits for each service.
+    ///
+    /// # Errors
+    /// `invalid` for a value that is no number.
+    pub fn long_patience(&self) -> Result<Duration, Failure> {
+        let asked = self.get("timeout_ms", "milliseconds")?;
+        Ok(asked.map_or(crate::limits::ORDER_PATIENCE, Duration::from_millis).min(crate::limits::ORDER_PATIENCE_MAX))
+    }
+
     /// How long to wait.
     ///
     /// # Errors
@@ -294,11 +312,7 @@ pub struct Input<T>(pub T);
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Input<T> {
     type Rejection = Failure;
     async fn from_request(request: Request<Body>, _: &S) -> Result<Self, Failure> {
-        // The port has read it already, within its bounds.
-        let body = axum::body::to_bytes(request.into_body(), API_BODY_BYTES_MAX).await;
-        let body = body.map_err(|_| too_large(API_BODY_BYTES_MAX))?;
-        let text: &[u8] = if body.is_empty() { b"{}" } else { &body };
-        read(text).map(Input).map_err(|error| not_understood(&error))
+        json_of(request, API_BODY_BYTES_MAX).await.map(Input)
     }
 }
 
@@ -327,6 +341,23 @@ fn without_points(value: &mut Value) {
 pub fn read_value<T: DeserializeOwned>(mut value: Value) -> Result<T, serde_json::Error> {
     without_points(&mut value);
     serde_json::from_value(value)
+}
+
+/// The same for a body that brings files.
+pub struct Bulk<T>(pub T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Bulk<T> {
+    type Rejection = Failure;
+    async fn from_request(request: Request<Body>, _: &S) -> Result<Self, Failure> {
+        json_of(request, API_BULK_BYTES_MAX).await.map(Bulk)
+    }
+}
+
+async fn json_of<T: DeserializeOwned>(request: Request<Body>, bytes_max: usize) -> Result<T, Failure> {
+    // The port has read it already, within its bounds.
+    let body = axum::body::to_bytes(request.into_body(), bytes_max).await.map_err(|_| too_large(bytes_max))?;
+    let text: &[u8] = if body.is_empty() { b"{}" } else { &body };
+    read(text).map_err(|error| not_understood(&error))
 }
 
 /// Deserialises JSON. `5.0` is accepted for 5, as JSON Schema has it: some languages write all numbers with a point.

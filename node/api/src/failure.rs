@@ -120,7 +120,7 @@ impl Class {
     /// ledger's state forbids it.
     pub fn of_code(code: &str) -> Class {
         match code {
-            codes::INVALID | "unknown-field" | "tls-required" => Class::Invalid,
+            codes::INVALID | codes::FAILED | "unknown-field" | "tls-required" => Class::Invalid,
             "too-large" => Class::TooLarge,
             "slow-request" => Class::Slow,
             "no-such-method" => Class::Method,
@@ -174,6 +174,8 @@ impl Failure {
             "member" => "smartnode member list",
             "volume" => "smartnode volume list",
             "network" => "smartnode network list",
+            "app" => "smartnode app list",
+            "project" => "smartnode projects",
             _ => "check the name",
         };
         let hint = in_lower_case(&name).unwrap_or_else(|| hint.to_owned());

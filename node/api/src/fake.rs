@@ -2,6 +2,7 @@
 #![allow(missing_docs, reason = "for tests alone")]
 
 pub mod access;
+mod deployments;
 pub mod images;
 mod kept;
 mod secrets;
@@ -186,6 +187,8 @@ impl Fake {
 
     fn operation_view(kind: &str, subject: &str) -> OperationView {
         OperationView {
+            notes: Vec::new(),
+            version: None,
             id: OperationId([9; 16]),
             kind: kind.into(),
             tenant: Some(name("acme")),
@@ -327,7 +330,7 @@ impl Backend for Fake {
 #[async_trait]
 impl NetworkBackend for Fake {
     async fn create_network(&self, write: &Write, tenant: &Name, new: NewNetwork) -> Result<NetworkView> {
-        let NewNetwork { name, subnets, mtu, firewall } = new;
+        let NewNetwork { name, subnets, mtu, firewall, .. } = new;
         let assigned = vec![0; subnets.len()];
         let record = NetworkRecord {
             vni: Vni::new(7).unwrap(),

@@ -12,7 +12,8 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
 use axum::response::IntoResponse;
 use fabric::ids::TokenId;
-use fabric::shares::Shares;
+use fabric::model::Name;
+use fabric::shares::{Share, Shares};
 use fabric::transport::GivenCertificate;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body as _, Incoming};
@@ -22,7 +23,7 @@ use tokio::time::Instant;
 use tower::ServiceExt;
 
 use super::attempts::WrongTokens;
-use super::backend::{Backend, Caller};
+use super::backend::{Backend, Caller, Rights};
 use super::extract::too_large;
 use super::failure::{Class, Failure};
 use super::metrics::HttpMetrics;
@@ -46,11 +47,21 @@ enum RequestKind {
     Import,
     /// Writes a value of a key-value store, which is its body.
     Value,
+    /// Brings files: a project, an app, chunks or their digests.
+    Bulk,
 }
 
 impl RequestKind {
     fn of(parts: &Parts) -> Self {
+        // What follows `/v1/tenants/NAME`.
+        let below: Vec<&str> = parts.uri.path().split('/').skip(4).collect();
+        let is_bulk = match below[..] {
+            ["projects" | "apps" | "chunks", _] => parts.method == Method::PUT,
+            ["chunks"] | ["projects", _, "down"] | ["images", _, "import"] => parts.method == Method::POST,
+            _ => false,
+        };
         match parts.uri.path().rsplit('/').next() {
+            _ if is_bulk => RequestKind::Bulk,
             Some("images") if parts.method == Method::POST => RequestKind::Pack,
             Some("archives" | "content") if parts.method == Method::POST => RequestKind::Import,
             Some("value") if parts.method == Method::PUT => RequestKind::Value,
@@ -62,7 +73,7 @@ impl RequestKind {
     fn patience(self) -> Duration {
         match self {
             RequestKind::Usual | RequestKind::Value => API_REQUEST_TIMEOUT,
-            RequestKind::Pack => API_PACK_TIMEOUT,
+            RequestKind::Pack | RequestKind::Bulk => API_PACK_TIMEOUT,
             RequestKind::Import => API_IMPORT_TIMEOUT,
         }
     }
@@ -116,9 +127,14 @@ pub struct Gate {
     pub metrics: Arc<HttpMetrics>,
     /// Requests under way by the token that they have shown.
     pub requests: Arc<Shares<TokenId>>,
+    /// Requests with files under way, by the tenant of their caller.
+    pub bulk: Arc<Shares<Option<Name>>>,
     /// Wrong tokens of other hosts.
     pub wrong: Mutex<WrongTokens>,
 }
+
+/// The name that the certificates of all voters have, by which clients such as curl can check them.
+const VOTER_NAME: &str = "voter.role.smartnode";
 
 /// `localhost:7421` without its port, in lower case; `[::1]` keeps its brackets.
 fn without_port(authority: &str) -> String {
@@ -135,7 +151,10 @@ impl Gate {
         // Only the address itself counts: a foreign name may resolve to it, too.
         if let Door::Tls { local, .. } = door {
             let bare = host.trim_start_matches('[').trim_end_matches(']');
-            if bare.parse() == Ok(local) || self.given.as_ref().is_some_and(|given| given.is_for(bare)) {
+            if bare.parse() == Ok(local)
+                || bare == VOTER_NAME
+                || self.given.as_ref().is_some_and(|given| given.is_for(bare))
+            {
                 return true;
             }
         }
@@ -203,6 +222,12 @@ impl Gate {
         Failure::new("busy", "too many wrong tokens have come from your address").hint("wait a minute")
     }
 
+    async fn place_for_files(&self, caller: &Caller) -> Result<Share<Option<Name>>, Failure> {
+        let tenant = if let Rights::Tenant(tenant) = &caller.rights { Some(tenant.clone()) } else { None };
+        let place = tokio::time::timeout(API_WAIT_MAX, self.bulk.wait(&tenant)).await;
+        place.map_err(|_| Failure::new("busy", "too many requests with files are under way").hint("ask again"))
+    }
+
     async fn answer(&self, door: Door, request: Request<Incoming>) -> Result<Response<Body>, Failure> {
         self.meant_for_us(door, request.headers())?;
         without_token(request.uri())?;
@@ -215,11 +240,16 @@ impl Gate {
             parts.extensions.insert(caller.clone());
         }
         let work = RequestKind::of(&parts);
+        let _place = match (work, &caller) {
+            (RequestKind::Bulk, Some(caller)) => Some(self.place_for_files(caller).await?),
+            _ => None,
+        };
         let body = match parts.method {
             Method::GET | Method::HEAD => Body::empty(),
             // The handler reads the body piece by piece.
             _ if work == RequestKind::Import => Body::new(body),
-            _ => Body::from(read_body(body, work.body_bytes_max()).await?),
+            _ if work == RequestKind::Bulk => Body::from(read_body(body, API_BULK_BYTES_MAX, API_BULK_TIMEOUT).await?),
+            _ => Body::from(read_body(body, work.body_bytes_max(), API_BODY_TIMEOUT).await?),
         };
         let what = format!("{} {}", parts.method, parts.uri.path());
         let caller = caller.filter(|_| parts.uri.path() != DOCUMENT);
@@ -276,16 +306,16 @@ pub async fn redacted(backend: &dyn Backend, caller: &Caller, response: Response
 }
 
 /// The whole body, within its bounds of size and time.
-pub async fn read_body(body: Incoming, bytes_max: usize) -> Result<Bytes, Failure> {
+pub async fn read_body(body: Incoming, bytes_max: usize, patience: Duration) -> Result<Bytes, Failure> {
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(too_large(bytes_max));
     }
-    match tokio::time::timeout(API_BODY_TIMEOUT, Limited::new(body, bytes_max).collect()).await {
+    match tokio::time::timeout(patience, Limited::new(body, bytes_max).collect()).await {
         Ok(Ok(collected)) => Ok(collected.to_bytes()),
         Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => Err(too_large(bytes_max)),
         Ok(Err(error)) => Err(Failure::invalid("body", "cut off", error.to_string())),
         Err(_) => {
-            let words = format!("the body did not arrive within {}", fabric::human::duration(API_BODY_TIMEOUT));
+            let words = format!("the body did not arrive within {}", fabric::human::duration(patience));
             Err(Failure::new("slow-request", words).hint("send it at once"))
         }
     }

@@ -78,7 +78,7 @@ impl ServiceApi {
         let body = match parts.method {
             Method::GET | Method::HEAD => Body::empty(),
             Method::PATCH => {
-                let body = read_body(body, API_BODY_BYTES_MAX).await?;
+                let body = read_body(body, API_BODY_BYTES_MAX, API_BODY_TIMEOUT).await?;
                 check(&body)?;
                 Body::from(body)
             }

@@ -8,6 +8,7 @@ mod attempts;
 pub mod backend;
 pub mod client;
 mod description;
+pub mod direct;
 mod extract;
 pub mod failure;
 #[cfg(any(test, feature = "fake"))]
@@ -29,8 +30,9 @@ mod waiting;
 pub use extract::IDEMPOTENCY_KEY;
 pub use handlers::streams::UPGRADE_PROTOCOL;
 pub use port::{AdminPort, PortConfig, PortError};
-pub use redact::HIDDEN;
+pub use redact::{HIDDEN, LAST_LINES};
 pub use respond::PROBLEM_JSON;
+pub use rights::roles::can;
 pub use router::{openapi, openapi_json};
 
 #[cfg(test)]

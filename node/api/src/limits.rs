@@ -4,6 +4,20 @@ use std::time::Duration;
 
 /// Bytes of a request's body.
 pub const API_BODY_BYTES_MAX: usize = 256 * 1024;
+/// Bytes of the body of a request that brings files: a project, an app, a list of chunks.
+pub const API_BULK_BYTES_MAX: usize = 20 << 20;
+/// A client sends such a body within this time.
+pub const API_BULK_TIMEOUT: Duration = Duration::from_secs(120);
+/// Such requests that a node has in memory at once. One caller gets half of the free places, and further ones wait.
+pub const API_BULK_REQUESTS_MAX: usize = 16;
+/// Bytes of a chunk that a client sends.
+pub const UPLOAD_CHUNK_BYTES_MAX: usize = 2 << 20;
+/// Each wait of an operation on a project or an app takes at most this long, unless its request says otherwise.
+pub const ORDER_PATIENCE: Duration = Duration::from_secs(60);
+/// The most that a request may say.
+pub const ORDER_PATIENCE_MAX: Duration = Duration::from_secs(24 * 3600);
+/// Machines whose logs one request mixes.
+pub const LOGS_TOGETHER_MAX: usize = 64;
 /// Bytes of a request's head.
 pub const API_HEAD_BYTES_MAX: usize = 32 * 1024;
 /// A client sends its head within this time; an idle connection is closed after it, too.

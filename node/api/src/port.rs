@@ -122,6 +122,7 @@ impl AdminPort {
             given: config.given,
             metrics,
             requests: Shares::new(API_TOKEN_REQUESTS_MAX, API_REQUESTS_OF_TOKEN_MAX),
+            bulk: Shares::new(API_BULK_REQUESTS_MAX, API_BULK_REQUESTS_MAX),
             wrong: WrongTokens::default().into(),
         });
         let port =

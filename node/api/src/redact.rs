@@ -23,6 +23,8 @@ const OPERATOR: &str = "an operator";
 
 /// What precedes the last output of a program, where a reason quotes it.
 const OUTPUT: &str = "; its last output: ";
+/// The same in the notes and errors of operations.
+pub const LAST_LINES: &str = "The last lines of ";
 
 /// Fields with text for people.
 const TEXTS: [&str; 13] = [
@@ -97,8 +99,10 @@ impl Redaction {
                 contents.values_mut().for_each(|content| *content = HIDDEN.into());
             }
             ("last_lines", Value::Array(lines)) if self.hides_contents => lines.clear(),
+            ("notes", Value::Array(notes)) => notes.iter_mut().for_each(|note| self.field("message", note)),
+            ("compose", value) if self.hides_contents => *value = HIDDEN.into(),
             // Users choose the keys of these.
-            ("env" | "files" | "labels" | "secrets" | "sysctls", Value::Object(_)) => {}
+            ("compose" | "env" | "files" | "labels" | "secrets" | "sysctls", Value::Object(_)) => {}
             (key, Value::String(text)) if TEXTS.contains(&key) => *text = self.text(text),
             (_, value) if self.hides_contents => self.value(value),
             ("nodes" | "unreachable", Value::Array(names)) => names.clear(),
@@ -131,7 +135,8 @@ impl Redaction {
     /// Replaces names in a text for people, or cuts off what it quotes of a program's output.
     pub fn text(&self, text: &str) -> String {
         if self.hides_contents {
-            return text.split(OUTPUT).next().unwrap_or_default().to_owned();
+            let cut = [OUTPUT, LAST_LINES].into_iter().filter_map(|mark| text.find(mark)).min();
+            return text[..cut.unwrap_or(text.len())].trim_end().to_owned();
         }
         let is_of_word = |c: char| c.is_alphanumeric() || matches!(c, '-' | '.' | ':' | '_');
         let mut out = String::with_capacity(text.len());

@@ -5,6 +5,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
+use super::backend::Deploying;
 use super::failure::{Class, Failure};
 use super::types::{Operation, Problem};
 
@@ -71,5 +72,14 @@ impl IntoResponse for Accepted {
             response.headers_mut().insert(header::LOCATION, location);
         }
         response
+    }
+}
+
+impl IntoResponse for Deploying {
+    fn into_response(self) -> Response {
+        match self {
+            Deploying::Planned(plan) => Tagged::ok(plan.revision, plan).into_response(),
+            Deploying::Begun(operation) => Accepted((*operation).into()).into_response(),
+        }
     }
 }

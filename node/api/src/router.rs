@@ -20,14 +20,15 @@ use super::extract::Routes;
 use super::failure::{Class, Failure};
 use super::gate::DOCUMENT;
 use super::handlers::{
-    Shared, access, backup, cluster, disks, doors, images, kept, kv, machines, networks, nodes, secrets, service,
-    streams, tenants, volumes,
+    Shared, access, apps, backup, chunks, cluster, disks, doors, images, kept, kv, machines, networks, nodes, projects,
+    secrets, service, streams, tenants, volumes,
 };
 
 fn table() -> OpenApiRouter<Shared> {
     of_secrets()
         .merge(of_volumes())
         .merge(of_access())
+        .merge(of_deployments())
         .routes(routes!(cluster::healthz))
         .routes(routes!(cluster::readyz))
         .routes(routes!(cluster::metrics_text))
@@ -110,6 +111,25 @@ fn of_secrets() -> OpenApiRouter<Shared> {
         .routes(routes!(secrets::rotate))
 }
 
+fn of_deployments() -> OpenApiRouter<Shared> {
+    OpenApiRouter::new()
+        .routes(routes!(projects::list))
+        .routes(routes!(projects::inspect, projects::put, projects::delete))
+        .routes(routes!(projects::roll_back))
+        .routes(routes!(projects::down))
+        .routes(routes!(projects::logs))
+        .routes(routes!(apps::list))
+        .routes(routes!(apps::inspect, apps::put, apps::delete))
+        .routes(routes!(apps::roll_back))
+        .routes(routes!(apps::traffic))
+        .routes(routes!(apps::schedules))
+        .routes(routes!(apps::set_secret, apps::delete_secret))
+        .routes(routes!(apps::logs))
+        .routes(routes!(chunks::missing))
+        .routes(routes!(chunks::put))
+        .routes(routes!(chunks::import))
+}
+
 fn of_access() -> OpenApiRouter<Shared> {
     OpenApiRouter::new()
         .routes(routes!(access::list_members))
@@ -176,10 +196,10 @@ async fn no_such_method(request: Request) -> Failure {
 
 /// The whole service.
 pub fn router(shared: Shared) -> Router {
-    let (router, _) = table().split_for_parts();
-    router
-        .route(DOCUMENT, get(document))
-        .method_not_allowed_fallback(no_such_method)
-        .fallback(no_such_path)
-        .with_state(shared)
+    static ROUTES: OnceLock<Router<Shared>> = OnceLock::new();
+    let routes = ROUTES.get_or_init(|| {
+        let (router, _) = table().split_for_parts();
+        router.route(DOCUMENT, get(document)).method_not_allowed_fallback(no_such_method).fallback(no_such_path)
+    });
+    routes.clone().with_state(shared)
 }

@@ -372,7 +372,8 @@ mod tests {
         let mut state = with_token(&token(), Some("anna"), &[]);
         let caller = caller_of(&state, &token(), None, DAY_MS).unwrap();
         assert!(still_holds(&state, &caller, 2 * DAY_MS - 1) && !still_holds(&state, &caller, 2 * DAY_MS));
-        state.members.values_mut().for_each(|member| member.role = AccessRole::Viewer);
+        let (key, _) = state.members.get_min().cloned().unwrap();
+        state.members[&key].role = AccessRole::Viewer;
         assert!(!still_holds(&state, &caller, DAY_MS));
         assert!(still_holds(&State::default(), &Caller::new("root@n1", Rights::Operator), DAY_MS));
     }

@@ -1,7 +1,7 @@
 //! Networks that are created without a subnet. Each tenant has one of them, `default`: it is made when a first machine
 //! is to join it, and deleted with the tenant.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use fabric::model::{DEFAULT_NETWORK, MachineSpec, Name, Subnet};
 use raft_store::codes;
@@ -20,9 +20,17 @@ fn candidates() -> impl Iterator<Item = Subnet> {
     first.chain(second).chain((0..=255).filter_map(move |c| of(192, 168, c, 24)))
 }
 
+fn candidates_v6() -> impl Iterator<Item = Subnet> {
+    (0..4096).filter_map(|n| Subnet::new(IpAddr::V6(Ipv6Addr::new(0xfd5a, 0x6d61, 0x7274, n, 0, 0, 0, 0)), 64).ok())
+}
+
 /// The first private subnet that overlaps with none of those `taken`, and in which no host has an address.
-fn free(taken: &[Subnet], is_host: impl Fn(&Subnet) -> bool) -> Option<Subnet> {
-    candidates().find(|subnet| !taken.iter().any(|other| other.overlaps(subnet)) && !is_host(subnet))
+fn free(
+    mut among: impl Iterator<Item = Subnet>,
+    taken: &[Subnet],
+    is_host: impl Fn(&Subnet) -> bool,
+) -> Option<Subnet> {
+    among.find(|subnet| !taken.iter().any(|other| other.overlaps(subnet)) && !is_host(subnet))
 }
 
 /// Whether a tenant has nothing but its `default` network, which is made without being asked for.
@@ -56,7 +64,7 @@ impl NodeBackend {
             spec.networks.remove(at);
             return Ok(spec);
         }
-        let network = NewNetwork { name, subnets: Vec::new(), mtu: None, firewall: Vec::new() };
+        let network = NewNetwork { name, subnets: Vec::new(), ipv6: false, mtu: None, firewall: Vec::new() };
         match self.write_network(&Write { idempotency: None, ..write.clone() }, tenant, &network).await {
             Err(failure) if failure.refusal.code != codes::EXISTS => Err(failure),
             // The network exists also if another machine's request has made it in the meantime.
@@ -69,7 +77,7 @@ impl NodeBackend {
         let (names_none, mut refused) = (new.subnets.is_empty(), Vec::new());
         loop {
             let subnets = match names_none {
-                true => vec![self.free_subnet(tenant, &new.name, &refused)?],
+                true => self.free_subnets(tenant, new, &refused)?,
                 false => new.subnets.clone(),
             };
             let command = Command::CreateNetwork {
@@ -92,14 +100,17 @@ impl NodeBackend {
         }
     }
 
-    /// A private subnet for a new network that is free as far as this node knows, and that the ledger has not `refused`.
-    fn free_subnet(&self, tenant: &Name, network: &Name, refused: &[Subnet]) -> Result<Subnet> {
+    /// Private subnets for a new network that are free as far as this node knows, and that the ledger has not `refused`.
+    fn free_subnets(&self, tenant: &Name, new: &NewNetwork, refused: &[Subnet]) -> Result<Vec<Subnet>> {
         let mut taken = self.hosting.host.subnets();
         taken.extend(refused);
         self.cluster.ledger.read(|state| taken.extend(state.networks_of(tenant).flat_map(|network| &network.subnets)));
         let nodes = self.cluster.node_addresses(&*self.hosting.host);
         let addresses = || nodes.known.iter().chain(nodes.told.values().flatten());
-        free(&taken, |subnet| addresses().any(|address| subnet.contains(*address))).ok_or_else(|| {
+        let is_host = |subnet: &Subnet| addresses().any(|address| subnet.contains(*address));
+        let v6 = new.ipv6.then(|| free(candidates_v6(), &taken, is_host));
+        std::iter::once(free(candidates(), &taken, is_host)).chain(v6).collect::<Option<_>>().ok_or_else(|| {
+            let network = &new.name;
             let words = "this host and the tenant's networks use all private subnets";
             Failure::new(codes::OVERLAP, format!("{words}, so the network {network} cannot be made"))
                 .hint(format!("smartnode network create {network} --subnet SUBNET, or --network none for no network"))
@@ -117,14 +128,14 @@ mod tests {
         let host: IpAddr = "10.73.5.1".parse().unwrap();
         let found = |taken: &[&str]| {
             let taken: Vec<Subnet> = taken.iter().map(|text| subnet(text)).collect();
-            free(&taken, |subnet| subnet.contains(host)).map(|subnet| subnet.to_string())
+            free(candidates(), &taken, |subnet| subnet.contains(host)).map(|subnet| subnet.to_string())
         };
         assert_eq!(found(&[]).as_deref(), Some("10.72.0.0/16"));
         assert_eq!(found(&["10.72.9.0/24"]).as_deref(), Some("10.74.0.0/16"), "the host is in the one between");
         assert_eq!(found(&["10.0.0.0/8", "172.16.0.0/13"]).as_deref(), Some("172.24.0.0/16"));
         assert_eq!(found(&["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/24"]).as_deref(), Some("192.168.1.0/24"));
         assert_eq!(found(&["0.0.0.0/0"]), None);
-        for subnet in candidates() {
+        for subnet in candidates().chain(candidates_v6()) {
             assert_eq!(fabric::model::check::network(&[subnet], None, &[]), Ok(()));
         }
     }

@@ -393,17 +393,29 @@ impl OperationBackend for NodeBackend {
     }
 
     async fn operation(&self, id: OperationId) -> Result<OperationView> {
+        if let Some(order) = self.order_view(id).await {
+            return Ok(order);
+        }
         Ok(elsewhere::find(&self.cluster, &self.context.operations, id, false).await?)
     }
 
     async fn list_operations(&self, query: &Query) -> Result<Page<OperationView>> {
-        let all = self.context.operations.list();
+        let mut all = self.context.operations.list();
+        // This node may have run only a part of an order.
+        self.cluster.ledger.read(|state| {
+            for view in all.iter_mut().filter(|view| view.state != OperationState::Running) {
+                state.order(view.id).into_iter().for_each(|(record, order)| *view = super::orders::view(record, order));
+            }
+        });
         let page = self.page(query, all.into_iter().map(|operation| (operation.id.to_string(), operation)));
         // The registry of operations belongs to this node, so the list is complete on a worker, too.
         Ok(Page { partial: false, ..page })
     }
 
     async fn cancel_operation(&self, write: &Write, id: OperationId) -> Result<OperationView> {
+        if let Some(order) = self.cancel_order(write, id).await? {
+            return Ok(order);
+        }
         Ok(elsewhere::find(&self.cluster, &self.context.operations, id, !write.dry_run).await?)
     }
 }

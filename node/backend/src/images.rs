@@ -48,7 +48,7 @@ struct PullJob {
     pull: Pull,
 }
 
-fn reference(text: &str) -> Result<Reference> {
+pub(super) fn reference(text: &str) -> Result<Reference> {
     if text.len() > smartnode_api::limits::REFERENCE_BYTES_MAX {
         return Err(Failure::invalid("reference", text, "a name of an image has at most 512 bytes"));
     }

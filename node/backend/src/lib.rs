@@ -6,8 +6,10 @@
 mod access;
 pub mod backup;
 mod backups;
+pub mod chunks;
 mod cluster;
 mod default_network;
+mod deployments;
 mod disks;
 mod doors;
 mod flows;
@@ -20,10 +22,12 @@ mod leaving;
 pub mod local_token;
 mod machines;
 mod networks;
+pub mod orders;
 mod recovery;
 mod secrets;
 mod services;
 mod settings;
+mod site;
 mod status;
 mod streams;
 mod views;
@@ -37,7 +41,7 @@ use async_trait::async_trait;
 use fabric::ids::NodeId;
 use fabric::model::{AccessRole, Name, Role};
 use futures_util::stream::BoxStream;
-use raft_store::command::{Actor, Command, Envelope, Outcome};
+use raft_store::command::{Actor, Command, Deploy, DeployAsk, DeploymentKey, Envelope, Outcome, Turn};
 use raft_store::ledger::{Applied, LedgerError};
 use raft_store::state::{EntryContext, State};
 use smartnode_api::backend::*;
@@ -65,13 +69,15 @@ pub struct NodeBackend {
     traffic: Arc<traffic::Context>,
     changes: watch::Receiver<u64>,
     token: Arc<crate::local_token::CachedToken>,
+    /// The order that all writes are for, and the turn of this node in it.
+    turn: Option<(DeploymentKey, Turn)>,
 }
 
 impl NodeBackend {
     /// Over a started node; `changes` grows with everything that a waiting client could wait for.
     pub fn new(context: Arc<Context>, traffic: Arc<traffic::Context>, changes: watch::Receiver<u64>) -> Self {
         let (cluster, hosting) = (context.cluster.clone(), context.hosting.clone());
-        NodeBackend { cluster, hosting, context, traffic, changes, token: Arc::default() }
+        NodeBackend { cluster, hosting, context, traffic, changes, token: Arc::default(), turn: None }
     }
 
     fn actor(&self, caller: &Caller) -> Result<Actor> {
@@ -101,6 +107,13 @@ impl NodeBackend {
         let leaving = self.until_free(&actor, write.idempotency, &command).await;
         let (at_ms, asked) = (self.cluster.now_ms(), command.clone());
         let envelope = Envelope { actor: actor.clone(), idempotency: None, at_ms, command: asked };
+        let command = match self.turn.clone() {
+            Some((key, turn)) => {
+                let ask = DeployAsk::Step { turn, frame: fabric::extension::encode(&envelope) };
+                Command::Deploy(Box::new(Deploy { key, ask }))
+            }
+            None => command,
+        };
         let applied = match self.cluster.ledger.write(actor, write.idempotency, command).await {
             Err(LedgerError::Refused(refusal)) => {
                 let refusal = leaving::with_name(refusal, leaving);

@@ -246,8 +246,9 @@ fn read_audit(state: &State, cursor: Cursor) -> Result<(Vec<(u64, EventView)>, u
     let Ok(entries) = state.audit_since(cursor.index) else {
         return Err(expired_cursor(cursor, oldest, "what came next is no longer kept"));
     };
-    let name_of =
-        |node| state.nodes.get(&node).map_or_else(|| node.short().to_string(), |record| record.name.to_string());
+    let name_of = |node: fabric::ids::NodeId| {
+        state.nodes.get(&node).map_or_else(|| node.short().to_string(), |record| record.name.to_string())
+    };
     let (mut told_of, mut read_to) = (Vec::new(), cursor.index);
     for entry in entries.take(EVENTS_AT_ONCE) {
         read_to = entry.index;

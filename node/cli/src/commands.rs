@@ -120,6 +120,8 @@ pub enum Command {
     Up(compose::UpArgs),
     /// End the application of a compose file; its volumes stay
     Down(compose::DownArgs),
+    /// List the applications of compose files, or show one with its versions
+    Projects(compose::ProjectsArgs),
     /// Print a compose file with everything that it implies; needs no node
     Config(compose::ConfigArgs),
     /// Write what runs as a compose file

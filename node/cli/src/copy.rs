@@ -13,7 +13,7 @@ use fabric::human;
 use smartnode_api::backend::Duplex;
 use smartnode_api::client::segment;
 use smartnode_api::frames::ExecFrame;
-use smartnode_api::types::{CopyFiles, Exec};
+use smartnode_api::types::CopyFiles;
 use smartnode_runtime::files::{Copied, Manner, Tree, pack_some, unpack};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -26,8 +26,6 @@ use super::terminal::{SILENCE, broken, explained, silent};
 
 /// Bytes of an archive in one message.
 const PART_BYTES: usize = 64 * 1024;
-/// Most files that one program deletes: their paths have to fit into its arguments.
-const REMOVED_AT_ONCE: usize = 32;
 /// Most bytes of a machine's error message that are shown.
 const SAID_BYTES_MAX: usize = 4096;
 
@@ -221,21 +219,6 @@ pub async fn send(
     };
     exchange(stream, near, made).await?;
     Ok(copied)
-}
-
-/// Deletes files in a machine, by their absolute paths there.
-///
-/// # Errors
-/// When the machine has no `/bin/rm`, or cannot write there.
-pub async fn remove(session: &mut Session, name: &str, paths: &[String]) -> Result<()> {
-    let path = session.tenant_path(&format!("machines/{}/exec", segment(name)));
-    for part in paths.chunks(REMOVED_AT_ONCE) {
-        let program = ["/bin/rm", "-f", "--"].map(str::to_owned).into_iter();
-        let exec = Exec { argv: program.chain(part.iter().cloned()).collect(), user: "0".into(), ..Exec::default() };
-        let stream = session.client.upgrade(&path, &exec).await.map_err(explained)?;
-        receive(stream, &mut tokio::io::sink()).await?;
-    }
-    Ok(())
 }
 
 fn here() -> io::Result<String> {

@@ -152,6 +152,7 @@ pub async fn client(mut session: Session, command: Command) -> Result<u8, CliErr
         Command::Run(run) => return run::run(session, *run).await,
         Command::Up(up) => compose::up(session, up).await,
         Command::Down(down) => compose::down(session, down).await,
+        Command::Projects(args) => compose::projects(session, args).await,
         Command::Ps(ps) => compose::ps(session, ps).await,
         Command::Logs(logs) => compose::logs(session, logs).await,
         Command::Export(export) => compose::export(session, export).await,

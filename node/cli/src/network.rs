@@ -114,7 +114,7 @@ pub async fn run(session: &mut Session, command: NetworkCommand) -> Result<(), C
     let path = |session: &Session, name: &str| session.tenant_path(&format!("networks/{}", segment(name)));
     match command {
         NetworkCommand::Create(CreateNetworkArgs { name, subnets, mtu, firewall }) => {
-            let body = CreateNetwork { name, subnets, mtu: mtu.0, firewall };
+            let body = CreateNetwork { name, subnets, ipv6: false, mtu: mtu.0, firewall };
             let network: Network = session.write(Method::POST, &session.tenant_path("networks"), &body).await?;
             output::one(output, &network, &network.name, || format!("{}\n", network.name))
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use smartnode_api::client::{Client, segment};
-use smartnode_api::types::{Answer, LogLine, Machine, MachineState, Rollout, RolloutState, Service, ServiceMachine};
+use smartnode_api::types::{Answer, LogLine, Machine, MachineState, Rollout, Service, ServiceMachine};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
 
@@ -89,15 +89,7 @@ impl LastOutput {
         (rollout, template): (&Rollout, u64),
         machines: &[ServiceMachine],
     ) {
-        // When an update is undone, the present template is again the one from before it.
-        let is_undone = matches!(rollout.state, RolloutState::RollingBack | RolloutState::RolledBack);
-        let fails = |machine: &&ServiceMachine| {
-            use MachineState::{Exited, Failed, Restarting, Running};
-            let has_failed = matches!(machine.state, Exited | Failed | Restarting)
-                || (machine.state == Running && machine.reason.is_some());
-            !machine.ready && has_failed && (machine.template != template) == is_undone
-        };
-        let Some(machine) = machines.iter().find(fails) else { return };
+        let Some(machine) = machines.iter().find(|machine| machine.fails_update(rollout, template)) else { return };
         let lines = last_lines(client, &format!("{path}/{}", segment(&machine.name))).await;
         if !lines.is_empty() {
             self.read = Some((machine.name.clone(), lines));

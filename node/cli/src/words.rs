@@ -17,7 +17,7 @@ const NOUNS: [&str; 4] = ["machine", "image", "node", "service"];
 const INSTEAD: [(&str, &str); 20] = [
     ("apply", "smartnode up, for a compose file"),
     ("build", "smartnode up --build, for a compose file"),
-    ("compose", "smartnode up, down, ps, logs, config"),
+    ("compose", "smartnode up, down, ps, logs, config, projects"),
     ("get", "smartnode machine list, node list, service list"),
     ("images", "smartnode image list"),
     ("info", "smartnode status"),

@@ -26,7 +26,7 @@ use fabric::transport::{Transport, TransportConfig};
 use raft_store::command::Envelope;
 use raft_store::ledger::{Ledger, LedgerConfig, Registration};
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
-use smartnode_backend::{NodeBackend, backup, guests};
+use smartnode_backend::{NodeBackend, backup, chunks, guests, orders};
 use smartnode_machines::context::Context;
 use smartnode_machines::hosting::Hosting;
 use smartnode_machines::lease::Lease;
@@ -291,6 +291,8 @@ impl Node {
         tasks.spawn(backup::schedule::run(context.clone(), traffic.kv.clone()));
         tasks.spawn(kv::run(traffic.clone()));
         tasks.spawn(guests::run(backend.clone()));
+        tasks.spawn(orders::tend(backend.clone()));
+        tasks.spawn(chunks::sweep(backend.clone()));
         tasks.spawn(renewal::renew_certificate(cluster.clone(), seams.disk.clone(), begun.credentials));
         tasks.spawn(announce::announce(cluster.clone(), lease.clone(), hosting.offered, begun.declared));
         tasks.spawn(peers::remember_peers(cluster.clone(), seams.disk.clone(), begun.file));

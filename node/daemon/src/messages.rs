@@ -43,6 +43,7 @@ fn feed_all(body: &[u8]) {
     }
     feed!(StatusAskV1, StatusAnswerV1, TombstonesV1, IssueAskV1, IssueAnswerV1, ExecAskV1, LogsAskV1, LogLineV1);
     feed!(
+        smartnode_backend::chunks::UploadedChunkV1,
         ConnectAskV1,
         ConnectAskV2,
         BuryAskV1,

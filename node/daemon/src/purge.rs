@@ -44,6 +44,7 @@ const DIRECTORIES: &[Directory] = &[
     ("machines", |name| first_word(name).parse::<MachineId>().is_ok()),
     ("quarantine", |name| first_word(name).parse::<MachineId>().is_ok()),
     ("staging", |name| first_word(name).parse::<MoveId>().is_ok()),
+    ("uploads", |name| name.rsplit_once('.').is_some_and(|(_, made)| made.parse::<u64>().is_ok())),
     ("volumes", |name| first_word(name).parse::<VolumeId>().is_ok()),
 ];
 

@@ -16,6 +16,7 @@ use smartnode_storage::transfer::Layers;
 use smartnode_storage::volumes::Volumes;
 use tokio::sync::watch;
 
+use crate::engine::Engine;
 use crate::readings::Readings;
 use crate::reconcile::backoff::Retries;
 use crate::volumes::copying::Copying;
@@ -40,6 +41,8 @@ pub struct Hosting {
     pub runtime: Arc<dyn Runtime>,
     /// Images of this node; fetches others.
     pub images: Arc<dyn Images>,
+    /// This node's program, for machines that run it.
+    pub engine: Engine,
     /// Transfers the disk layers of machines between nodes.
     pub layers: Arc<dyn Layers>,
     /// Keeps the volumes of machines.
@@ -78,6 +81,7 @@ impl Hosting {
             host,
             runtime,
             images,
+            engine: Engine::default(),
             layers,
             volumes,
             copying: Copying::default(),

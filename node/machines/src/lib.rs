@@ -10,6 +10,7 @@ pub mod context;
 pub mod copies;
 pub mod crashes;
 pub mod disks;
+pub mod engine;
 pub mod guard;
 pub mod hosting;
 pub mod images;

@@ -24,6 +24,8 @@ use tokio_util::sync::CancellationToken;
 const NODE_BYTES: usize = 5;
 /// Most machines, and most volumes, that one operation lists.
 const MOVES_MAX: usize = 256;
+/// Most notes of one operation.
+const NOTES_MAX: usize = 1_000;
 /// Progress within a phase is shown in steps of this size, in thousandths.
 const STEP: u32 = 10;
 
@@ -110,7 +112,7 @@ impl Operations {
     }
 
     /// A new id with this node's prefix.
-    fn draw_id(&self) -> OperationId {
+    pub fn draw_id(&self) -> OperationId {
         let mut id: [u8; 16] = draw(&*self.entropy);
         id[..NODE_BYTES].copy_from_slice(&self.node.0[..NODE_BYTES]);
         OperationId(id)
@@ -129,7 +131,21 @@ impl Operations {
     /// # Errors
     /// `busy` when the registry is full of operations under way.
     pub fn begin(self: &Arc<Self>, kind: &str, tenant: Option<Name>, subject: &str) -> Result<Progress, Refusal> {
-        self.enter(&mut self.entries(), kind, tenant, subject, None)
+        self.enter(&mut self.entries(), (self.draw_id(), kind), tenant, subject, None)
+    }
+
+    /// As [`Operations::begin`], for one that has its id already: the ledger keeps it, and this node runs it now.
+    ///
+    /// # Errors
+    /// As [`Operations::begin`].
+    pub fn begin_as(
+        self: &Arc<Self>,
+        id: OperationId,
+        kind: &str,
+        tenant: Name,
+        subject: &str,
+    ) -> Result<Progress, Refusal> {
+        self.enter(&mut self.entries(), (id, kind), Some(tenant), subject, None)
     }
 
     /// As [`Operations::begin`], for a request that a client may repeat: all repetitions get one operation, unless that
@@ -151,7 +167,7 @@ impl Operations {
             }
             entries.get_mut(&known.id).into_iter().for_each(|entry| entry.request = None);
         }
-        self.enter(&mut entries, kind, tenant, subject, request).map(Begun::New)
+        self.enter(&mut entries, (self.draw_id(), kind), tenant, subject, request).map(Begun::New)
     }
 
     /// The operation that a request began before.
@@ -165,7 +181,7 @@ impl Operations {
     fn enter(
         self: &Arc<Self>,
         entries: &mut BTreeMap<OperationId, Entry>,
-        kind: &str,
+        (id, kind): (OperationId, &str),
         tenant: Option<Name>,
         subject: &str,
         request: Option<Request>,
@@ -180,7 +196,6 @@ impl Operations {
             };
             entries.remove(&oldest);
         }
-        let id = self.draw_id();
         let view = OperationView {
             id,
             kind: kind.into(),
@@ -193,6 +208,8 @@ impl Operations {
             outage_ms: None,
             moves: Vec::new(),
             volumes: Vec::new(),
+            notes: Vec::new(),
+            version: None,
             created_ms: now_ms,
             updated_ms: now_ms,
             error: None,
@@ -297,6 +314,11 @@ impl Progress {
             let left = MOVES_MAX.saturating_sub(view.volumes.len());
             view.volumes.extend(volumes.into_iter().take(left));
         });
+    }
+
+    /// Adds a note for people, up to a limit.
+    pub fn note(&self, words: String) {
+        self.operations.update(self.id, |view| view.notes.extend((view.notes.len() < NOTES_MAX).then_some(words)));
     }
 
     /// Ends it as done.

@@ -101,6 +101,8 @@ pub struct Observed {
     pub id: MachineId,
     /// Digest of its image; none when its record is damaged.
     pub image: Option<Digest>,
+    /// Digest of the image with the node's program, if it uses one.
+    pub engine: Option<Digest>,
     /// The epoch it was last prepared for.
     pub epoch: u64,
     /// Its launch's count of requested restarts.

@@ -49,6 +49,8 @@ pub const UPPER: &str = "upper";
 pub const WORK: &str = "work";
 /// Mount point of the image.
 pub const LOWER: &str = "lower";
+/// Mount point of the image with the node's own program.
+pub const ENGINE: &str = "engine";
 /// Mount point of the whole root.
 pub const MERGED: &str = "merged";
 /// Mount point of the host's devices that the machine may use.

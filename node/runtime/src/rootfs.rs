@@ -21,7 +21,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 
-use fabric::model::{Device, Init, MachineOptions, VolumeMount};
+use fabric::model::{Device, EngineImage, Init, MachineOptions, VolumeMount};
 use nix::fcntl::OFlag;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, SFlag, mknod};
@@ -29,7 +29,7 @@ use nix::unistd::{chdir, chown, fchdir, pivot_root};
 
 use self::parts::Parts;
 use super::SecretFiles;
-use super::record::{DEVICES, LOWER, LaunchRecord, MERGED, SOCKETS, UPPER, WORK};
+use super::record::{DEVICES, ENGINE, LOWER, LaunchRecord, MERGED, SOCKETS, UPPER, WORK};
 use super::sys::{self, attr};
 
 /// Path of the terminal of the machine's own program.
@@ -58,13 +58,20 @@ pub fn own_mounts() -> io::Result<()> {
 
 /// Mounts the overlay of image and writable layer at `merged` of the current directory. The layer is in `disk`, seen from there.
 ///
-/// `users` is the user namespace whose root is to own the image's files, `uid_base` the id of that root on the host.
+/// `users` is the user namespace whose root is to own the image's files, `uid_base` the id of that root on the host. The files
+/// of `engine` hide those of the image: its program must find its own libraries.
 ///
 /// # Errors
 /// Names the step; an image on a file system without idmapped mounts fails here.
-pub fn mount_overlay(image: &CStr, users: &OwnedFd, uid_base: u32, disk: &str) -> io::Result<()> {
+pub fn mount_overlay(
+    image: &CStr,
+    engine: Option<&EngineImage>,
+    users: &OwnedFd,
+    uid_base: u32,
+    disk: &str,
+) -> io::Result<()> {
     let [upper, work] = [UPPER, WORK].map(|layer| format!("{disk}/{layer}"));
-    for dir in [LOWER, MERGED, &upper, &work] {
+    for dir in [LOWER, MERGED, &upper, &work].into_iter().chain(engine.map(|_| ENGINE)) {
         match fs::create_dir(dir) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return doing(dir, Err(error)),
             _ => {}
@@ -73,17 +80,14 @@ pub fn mount_overlay(image: &CStr, users: &OwnedFd, uid_base: u32, disk: &str) -
     // The root of the overlay has the owner of the upper layer's root.
     nix("chown the writable layer", chown(upper.as_str(), Some(uid_base.into()), Some(uid_base.into())))?;
     doing("writable layer", fs::set_permissions(&upper, fs::Permissions::from_mode(0o755)))?;
-    let lower = doing("open the image", sys::clone_mount(image, false))?;
-    let flags = attr::IDMAP | attr::RDONLY | attr::NODEV;
-    doing(
-        "map the image's owners (its file system must allow that, as ext4, xfs and btrfs do)",
-        sys::set_mount_attr(&lower, flags, Some(users)),
-    )?;
-    doing("mount the image", sys::attach(&lower, c"lower"))?;
+    mount_image(image, users, c"lower")?;
+    if let Some(engine) = engine {
+        mount_image(&CString::new(engine.root.as_bytes())?, users, c"engine")?;
+    }
     let (upper, work) = (CString::new(upper)?, CString::new(work)?);
     // Relative names: a data directory with a colon in its path would be read as two layers.
     let options = [
-        (c"lowerdir", c"lower"),
+        (c"lowerdir", if engine.is_some() { c"engine:lower" } else { c"lower" }),
         (c"upperdir", &*upper),
         (c"workdir", &*work),
         (c"source", c"smartnode"),
@@ -95,6 +99,17 @@ pub fn mount_overlay(image: &CStr, users: &OwnedFd, uid_base: u32, disk: &str) -
     ];
     let overlay = sys::new_mount(c"overlay", &options, attr::NODEV)?;
     doing("mount the overlay", sys::attach(&overlay, c"merged"))
+}
+
+/// Mounts an unpacked image read-only, with the owners of a machine.
+fn mount_image(image: &CStr, users: &OwnedFd, at: &CStr) -> io::Result<()> {
+    let mount = doing("open the image", sys::clone_mount(image, false))?;
+    let flags = attr::IDMAP | attr::RDONLY | attr::NODEV;
+    doing(
+        "map the image's owners (its file system must allow that, as ext4, xfs and btrfs do)",
+        sys::set_mount_attr(&mount, flags, Some(users)),
+    )?;
+    doing("mount the image", sys::attach(&mount, at))
 }
 
 /// A descriptor of the root of a machine that is down. The kernel keeps the root mounted until it is closed. When an overlay is

@@ -11,5 +11,6 @@ pub mod space;
 pub mod stream;
 pub mod transfer;
 pub mod tree;
+pub mod uploads;
 pub mod vault;
 pub mod volumes;

@@ -16,6 +16,8 @@ pub struct NewNetwork {
     pub name: Name,
     /// Its subnets; an empty list stands for a free private one.
     pub subnets: Vec<Subnet>,
+    /// Without subnets, it gets a free one of IPv6, too.
+    pub ipv6: bool,
     /// Bytes of a packet in it, at most; none leaves it to the nodes.
     pub mtu: Option<u16>,
     /// The firewall rules for its machines.

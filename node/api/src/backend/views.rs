@@ -331,6 +331,10 @@ pub struct OperationView {
     pub moves: Vec<MachineMove>,
     /// The volumes that it moves without a machine.
     pub volumes: Vec<VolumeMove>,
+    /// What it has done and found so far, for people.
+    pub notes: Vec<String>,
+    /// The version of a project or an app that it brings about.
+    pub version: Option<u64>,
     /// When it began, Unix milliseconds.
     pub created_ms: u64,
     /// When it last changed, Unix milliseconds.

@@ -1,7 +1,9 @@
 //! The handlers: each takes a request apart, checks rights, asks the backend and puts its answer together.
 
 pub mod access;
+pub mod apps;
 pub mod backup;
+pub mod chunks;
 pub mod cluster;
 pub mod disks;
 pub mod doors;
@@ -11,6 +13,7 @@ pub mod kv;
 pub mod machines;
 pub mod networks;
 pub mod nodes;
+pub mod projects;
 pub mod secrets;
 pub mod service;
 pub mod streams;

@@ -32,6 +32,7 @@ use super::{Names, Shared, StreamPlace};
 use crate::backend::{Backend, Caller, Duplex, EventView, LogQuery, Read, Result, Rights};
 use crate::extract::{At, Input, Params, ReadParams};
 use crate::failure::Failure;
+use crate::limits::LOGS_TOGETHER_MAX;
 use crate::limits::{FORWARD_DRAIN, FORWARD_LOOK};
 use crate::redact::{self, Redaction};
 use crate::rights;
@@ -141,24 +142,61 @@ fn with_name(backend: &dyn Backend, mut event: Event) -> Event {
 pub async fn logs(State(shared): State<Shared>, read: Read, params: Params, At(path): At<Names>) -> Result<Response> {
     let (tenant, name) = shared.names(&read.caller, "machine", &path)?;
     let place = shared.place(&read.caller)?;
+    let lines = shared.backend.logs(&read, &tenant, &name, log_query(&params)?).await?;
+    Ok(log_answer(&shared, &read, lines.map(|line| line.map(LogLine::from)).boxed(), place))
+}
+
+/// The logs of the machines whose label `key` has the name in the path, mixed as their lines come.
+pub(super) async fn logs_by_label(
+    shared: &Shared,
+    read: &Read,
+    params: &Params,
+    path: &Names,
+    key: &str,
+) -> Result<Response> {
+    let (tenant, place) = (shared.tenant(&read.caller, &path.0)?, shared.place(&read.caller)?);
+    let labels = vec![(key.to_owned(), Some(path.1.clone()))];
+    let query = crate::backend::Query { labels, limit: LOGS_TOGETHER_MAX, ..Default::default() };
+    let machines = shared.backend.list_machines(read, &tenant, &query).await?;
+    if machines.more {
+        let words = format!("the {key} has more than {LOGS_TOGETHER_MAX} machines");
+        return Err(Failure::new("limit", words).hint("ask for the logs of its machines one by one"));
+    }
+    let mut logs = Vec::new();
+    for name in machines.items.into_iter().filter(|view| view.status.is_some()).map(|view| view.record.name) {
+        let lines = shared.backend.logs(read, &tenant, &name, log_query(params)?).await?;
+        let named = move |line| LogLine { machine: Some(name.to_string()), ..LogLine::from(line) };
+        logs.push(lines.map(move |line| line.map(&named)));
+    }
+    Ok(log_answer(shared, read, stream::select_all(logs).boxed(), place))
+}
+
+fn log_query(params: &Params) -> Result<LogQuery> {
     let now_ms = u64::try_from(KernelClock.wall().as_millis()).unwrap_or(u64::MAX);
     let moment = |key| -> Result<Option<u64>> {
         let moment = params.get::<Moment>(key, "a duration such as 10m, or a time such as 2026-01-31T12:00:00Z")?;
         Ok(moment.map(|moment| moment.at_ms(now_ms)))
     };
-    let query = LogQuery {
+    Ok(LogQuery {
         tail: params.get("tail", "a number of lines")?,
         follow: params.flag("follow", false)?,
         since_ms: moment("since")?,
         until_ms: moment("until")?,
-    };
-    let lines = shared.backend.logs(&read, &tenant, &name, query).await?;
+    })
+}
+
+fn log_answer(
+    shared: &Shared,
+    read: &Read,
+    lines: BoxStream<'static, Result<LogLine>>,
+    place: StreamPlace,
+) -> Response {
     let body = Body::from_stream(json_lines(lines, place, Redaction::of(&*shared.backend, &read.caller)));
-    Ok(([(CONTENT_TYPE, "application/x-ndjson")], body).into_response())
+    ([(CONTENT_TYPE, "application/x-ndjson")], body).into_response()
 }
 
 fn json_lines(
-    lines: BoxStream<'static, Result<crate::backend::LogLine>>,
+    lines: BoxStream<'static, Result<LogLine>>,
     StreamPlace { permit, ended }: StreamPlace,
     redaction: Option<Redaction>,
 ) -> impl Stream<Item = std::result::Result<Vec<u8>, Infallible>> + Send {
@@ -170,7 +208,7 @@ fn json_lines(
         let next = lines.next().await?;
         let failed = next.is_err();
         let mut text = match next {
-            Ok(line) => serde_json::to_vec(&LogLine::from(line)),
+            Ok(line) => serde_json::to_vec(&line),
             Err(failure) => serde_json::to_vec(&redact::problem(redaction.as_ref(), &failure)),
         }
         .unwrap_or_default();

@@ -88,6 +88,7 @@ async fn the_port_refuses_every_role_what_the_table_does_not_allow() {
             }
             let path = route.replace("{tenant}", "acme").replace("{domain}", "a.example").replace("{node}", "n1");
             let path = path.replace("{name}", "web").replace("{id}", "0a1b2c3d4e5f6071");
+            let path = path.replace("{key}", "KEY").replace("{digest}", "0a");
             let failure = match method {
                 "GET" => client.get::<Value>(&path).await.unwrap_err(),
                 method => client.send_only(method.parse().unwrap(), &path, &serde_json::json!({})).await.unwrap_err(),

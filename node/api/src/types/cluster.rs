@@ -330,6 +330,12 @@ pub struct Operation {
     /// The volumes that it moves though no machine uses them, each once it has come or stays.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeMove>,
+    /// What it has done and found so far, for people.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+    /// The version of a project or an app that it brings about.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
     /// When it began.
     pub created_ms: u64,
     /// When it last changed.
@@ -358,6 +364,8 @@ impl From<OperationView> for Operation {
             outage_ms: view.outage_ms,
             moves: view.moves,
             volumes: view.volumes,
+            notes: view.notes,
+            version: view.version,
             created_ms: view.created_ms,
             updated_ms: view.updated_ms,
             error: view.error.map(|refusal| Problem::from(&Failure::from(refusal))),
@@ -386,6 +394,8 @@ impl Operation {
             outage_ms: self.outage_ms,
             moves: self.moves,
             volumes: self.volumes,
+            notes: self.notes,
+            version: self.version,
             created_ms: self.created_ms,
             updated_ms: self.updated_ms,
             error: self.error.map(|problem| *Failure::from(problem).refusal),
@@ -435,6 +445,8 @@ mod tests {
     #[test]
     fn an_operation_is_passed_on_as_it_is() {
         let operation = Operation {
+            notes: vec![],
+            version: None,
             id: "09".repeat(16),
             kind: "move".into(),
             tenant: Some("acme".into()),

@@ -262,6 +262,9 @@ pub struct MachineSpec {
     /// Environment variables of the image that its programs don't get.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unset_env: Vec<String>,
+    /// Its entry point is the program `smartnode` of the node that runs it, as for JavaScript apps.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub engine: bool,
 }
 
 /// A domain in the ledger's form. Text that is no domain is kept: the ledger's checks refuse it.
@@ -319,7 +322,7 @@ macro_rules! options {
 options! {
     api cap_add cap_drop devices domains entrypoint files health hosts init kv no_new_privileges on_loss read_only secrets
     shm_bytes stdin stop_signal stop_timeout_ms sysctls tmpfs tty ulimits user volumes workdir
-    hostname unset_env
+    hostname unset_env engine
 }
 
 impl MachineSpec {

@@ -4,6 +4,7 @@
 //! Input refuses unknown fields. Times are Unix milliseconds, sizes bytes, ids hexadecimal text.
 
 mod access;
+mod app;
 mod cluster;
 mod disk;
 mod door;
@@ -15,6 +16,7 @@ mod moving;
 mod network;
 mod node;
 mod problem;
+mod project;
 mod recovery;
 mod secret;
 mod service;
@@ -25,6 +27,7 @@ mod update;
 mod volume;
 
 pub use access::*;
+pub use app::*;
 pub use cluster::*;
 pub use disk::*;
 pub use door::*;
@@ -36,6 +39,7 @@ pub use moving::*;
 pub use network::*;
 pub use node::*;
 pub use problem::*;
+pub use project::*;
 pub use recovery::*;
 pub use secret::*;
 pub use service::*;

@@ -101,12 +101,21 @@ pub struct CreateNetwork {
     /// A subnet of IPv4, as in `10.0.0.0/24`, one of IPv6, as in `fd00::/64`, or both; absent stands for a free private one.
     #[serde(default)]
     pub subnets: Vec<String>,
+    /// Without `subnets`, it gets a free private one of IPv6, too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ipv6: bool,
     /// Bytes of a packet in it, at most; absent leaves it to the nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
     /// What its machines may say to whom, behind the rules of their own.
     #[serde(default)]
     pub firewall: Vec<String>,
+}
+
+/// The firewall of a network whose machines reach each other alone: `internal` in a compose file.
+pub fn closed_firewall(subnets: &[String]) -> Vec<String> {
+    let inside = subnets.iter().map(|subnet| format!("allow out any to {subnet}"));
+    inside.chain(["deny out any to any".to_owned()]).collect()
 }
 
 impl CreateNetwork {
@@ -123,7 +132,7 @@ impl CreateNetwork {
         if !subnets.is_empty() {
             check::network(&subnets, self.mtu, &firewall)?;
         }
-        Ok(NewNetwork { name: parse_name("name", &self.name)?, subnets, mtu: self.mtu, firewall })
+        Ok(NewNetwork { name: parse_name("name", &self.name)?, subnets, ipv6: self.ipv6, mtu: self.mtu, firewall })
     }
 }
 

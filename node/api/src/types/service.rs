@@ -351,6 +351,18 @@ pub struct ServiceMachine {
     pub reason: Option<String>,
 }
 
+impl ServiceMachine {
+    /// Whether an update has made it, and it does not work. `template` is the present one of its service.
+    pub fn fails_update(&self, rollout: &Rollout, template: u64) -> bool {
+        use MachineState::{Exited, Failed, Restarting, Running};
+        // When an update is undone, the present template is again the one from before it.
+        let is_undone = matches!(rollout.state, RolloutState::RollingBack | RolloutState::RolledBack);
+        let has_failed =
+            matches!(self.state, Exited | Failed | Restarting) || (self.state == Running && self.reason.is_some());
+        !self.ready && has_failed && (self.template != template) == is_undone
+    }
+}
+
 /// What the machines of a service tell of the metric by which it scales.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServiceMetric {

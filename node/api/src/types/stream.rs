@@ -53,6 +53,9 @@ impl From<EventView> for Event {
 /// A line that a machine printed: one JSON object per line of the answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LogLine {
+    /// The machine, in the log of a project or an app.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
     /// When; 0 when unknown.
     pub at_ms: u64,
     /// `stdout` or `stderr`.
@@ -67,7 +70,7 @@ pub struct LogLine {
 impl From<views::LogLine> for LogLine {
     fn from(line: views::LogLine) -> Self {
         let stream = if line.stderr { "stderr" } else { "stdout" };
-        LogLine { at_ms: line.at_ms, stream: stream.into(), text: line.text, continues: line.continues }
+        LogLine { machine: None, at_ms: line.at_ms, stream: stream.into(), text: line.text, continues: line.continues }
     }
 }
 

@@ -80,6 +80,16 @@ pub(super) fn merge(target: &mut Value, patch: &Value) {
     }
 }
 
+/// The JSON merge patch (RFC 7386) that turns `old` into `new`: null removes a field.
+pub fn difference(old: &Value, new: &Value) -> Value {
+    let (Value::Object(old), Value::Object(new)) = (old, new) else { return new.clone() };
+    let gone = old.keys().filter(|field| !new.contains_key(*field)).map(|field| (field.clone(), Value::Null));
+    let changed = new.iter().filter(|(field, value)| old.get(*field) != Some(*value));
+    let changed =
+        changed.map(|(field, value)| (field.clone(), difference(old.get(field).unwrap_or(&Value::Null), value)));
+    Value::Object(gone.chain(changed).collect())
+}
+
 /// Names of the fields that differ.
 pub(super) fn changed(old: &Map<String, Value>, new: &Map<String, Value>) -> Vec<String> {
     let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
@@ -166,6 +176,16 @@ mod tests {
         let unknown = update(json!({"spec": {"colour": "red"}})).applied_to(&spec()).unwrap_err();
         assert!(unknown.to_string().starts_with("unknown field `colour`"), "{unknown}");
         assert!(update(json!({"spec": {"image": null}})).applied_to(&spec()).is_err());
+    }
+
+    #[test]
+    fn a_difference_merges_into_what_it_was_made_for() {
+        let old = serde_json::json!({"env": {"A": "1", "B": "2"}, "domains": ["a.example"], "image": "x"});
+        let new = serde_json::json!({"env": {"B": "3"}, "user": "5", "image": "x"});
+        let (patch, mut merged) = (difference(&old, &new), old);
+        assert_eq!(patch, serde_json::json!({"env": {"A": null, "B": "3"}, "domains": null, "user": "5"}));
+        merge(&mut merged, &patch);
+        assert_eq!(merged, new);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, FromArgMatches, Subcommand, ValueEnum};
 use fabric::model::{Domain, Schedule};
 use smartnode_api::types::Attachment;
+use smartnode_deploy::app::PORT;
 use smartnode_platform::limits::Limits;
 use smartnode_platform::server::Listen;
 use smartnode_platform::template::EXAMPLES;
@@ -19,7 +20,6 @@ use smartnode_settings::config::text;
 use smartnode_settings::units;
 
 use super::kv::KvCommand;
-use super::service::PORT;
 use crate::flags::ListArgs;
 
 /// `app`.

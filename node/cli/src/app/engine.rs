@@ -18,8 +18,6 @@ use super::args::{AppServerArgs, DevArgs, Engine};
 use super::process::{failed, spawn, variables_here};
 use super::store::LocalStore;
 
-/// Memory of such an engine besides that of the app.
-pub const ENGINE_BYTES: u64 = 512 << 20;
 /// Folder with the exported app, in the folder for temporary files.
 const FOLDER: &str = "smartnode-engine";
 
@@ -30,7 +28,8 @@ fn is_program(path: &Path) -> bool {
 }
 
 impl Engine {
-    fn name(self) -> &'static str {
+    /// The name of its program.
+    pub fn name(self) -> &'static str {
         match self {
             Engine::Workerd => "workerd",
             Engine::Deno => "deno",

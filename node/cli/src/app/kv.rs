@@ -15,7 +15,7 @@ use smartnode_kv::limits::{LIST_MAX, VALUE_BYTES_MAX};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
-use super::service::existing;
+use super::view::existing;
 use crate::backup::SourceArgs;
 use crate::lists::list_all;
 use crate::output::{self, Row};

@@ -21,7 +21,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::args::{AppServerArgs, DevArgs, SourceArgs};
-use super::database::{due, planned};
+use super::due::{due, planned};
 use super::engine;
 use super::process::{failed, log, settings, spawn, variables_here, variables_of};
 use super::store::LocalStore;

@@ -1,37 +1,32 @@
 //! `app`: JavaScript apps, on this host and in the cluster.
 //!
-//! An app in the cluster is a service whose machines run this program as `app-server`. Each version is an image,
-//! `app-NAME-VERSION`, so a rollback only changes the image of the service.
+//! The cluster keeps apps and changes them (`smartnode-deploy`). Their machines run their node's program as `app-server`.
 
 mod args;
-mod database;
+mod change;
 mod deploy;
+mod due;
 mod engine;
 mod kv;
 mod local;
-mod logs;
-mod previews;
 mod process;
-mod rollout;
-mod schedules;
-mod secrets;
-mod service;
 mod store;
 mod view;
 
 use axum::http::Method;
 use serde_json::json;
-use smartnode_api::types::Machine;
-use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_api::client::segment;
+use smartnode_api::types::{AppPart, AppTraffic, RollBackApp, SetSecret};
+use smartnode_settings::error::Result;
 
+use self::args::SecretsCommand;
 pub use self::args::{AppCommand, AppServerArgs, server_args};
+use self::change::change;
 pub use self::local::serve;
-use self::rollout::change;
-use self::service::{LABEL, existing, image, others, path, version, versions};
-use super::flags::{Global, ListArgs};
-use super::lists::{list_all, list_query};
+use super::flags::Global;
 use super::output;
 use super::session::Session;
+use super::stdin::first_line_of_stdin;
 
 /// Runs the commands that [`local_name`] lists.
 pub async fn here(global: &Global, command: AppCommand) -> Result<()> {
@@ -64,10 +59,10 @@ pub async fn run(session: &mut Session, command: AppCommand) -> Result<()> {
             let app = view::inspect(session, &args.name).await?;
             output::inspect(session.global.output, &app, &app.name)
         }
-        AppCommand::Logs(args) => logs::run(session, args).await,
+        AppCommand::Logs(args) => view::logs(session, args).await,
         AppCommand::Rollback { name, to } => roll_back(session, &name, to).await,
-        AppCommand::Traffic { name, parts } => previews::split(session, &name, &parts).await,
-        AppCommand::Secrets(command) => secrets::run(session, command).await,
+        AppCommand::Traffic { name, parts } => split(session, &name, &parts).await,
+        AppCommand::Secrets(command) => secrets(session, command).await,
         AppCommand::Kv(command) => kv::run(session, command).await,
         AppCommand::Delete(args) => delete(session, &args.name).await,
         AppCommand::Init { .. } | AppCommand::Dev(_) | AppCommand::Test(_) | AppCommand::Export { .. } => Ok(()),
@@ -75,50 +70,43 @@ pub async fn run(session: &mut Session, command: AppCommand) -> Result<()> {
 }
 
 async fn roll_back(session: &mut Session, name: &str, to: Option<u32>) -> Result<()> {
-    let service = existing(session, name).await?;
-    let now = version(name, &service.spec.machine.image).unwrap_or(0);
-    let numbers: Vec<u32> = versions(session, name).await?.iter().map(|version| version.number).collect();
-    let wanted = to.or_else(|| numbers.iter().copied().filter(|number| *number < now).max());
-    let Some(wanted) = wanted.filter(|wanted| numbers.contains(wanted)) else {
-        let known: Vec<String> = numbers.iter().map(ToString::to_string).collect();
-        let words = format!("{name} has no such version; it has {}, and runs {now}", known.join(", "));
-        return Err(CliError::new(Exit::NotFound, words));
-    };
-    change(session, name, json!({ "image": image(name, wanted) })).await?;
-    previews::rest(session, name).await?;
-    session.say_done(&format!("{name} runs version {wanted}"))
+    let done = change(session, name, (Method::POST, "/rollback"), &RollBackApp { to }).await?;
+    let version = done.and_then(|done| done.version).map_or("an earlier version".into(), |it| format!("version {it}"));
+    session.say_done(&format!("{name} runs {version}"))
 }
 
-/// Waits until the machines of an app have ended, since they use its images.
-async fn wait_until_gone(session: &mut Session, name: &str) -> Result<()> {
-    let query = list_query(&ListArgs { labels: vec![format!("{LABEL}={name}")] });
-    let path = session.tenant_path("machines");
-    let deadline = tokio::time::Instant::now() + session.global.timeout;
-    while !list_all::<Machine>(session, &path, &query).await?.items.is_empty() {
-        if tokio::time::Instant::now() >= deadline {
-            let words = format!("the machines of {name} have not ended yet, so its images are kept");
-            return Err(CliError::new(Exit::Timeout, words).hint("delete them later: smartnode image list"));
+async fn split(session: &mut Session, name: &str, wanted: &[(u32, u8)]) -> Result<()> {
+    let parts = wanted.iter().map(|&(version, percent)| AppPart { version, percent }).collect();
+    change(session, name, (Method::PUT, "/traffic"), &AppTraffic { parts }).await?;
+    let parts: Vec<String> = wanted.iter().map(|(version, percent)| format!("version {version} {percent}%")).collect();
+    session.say_done(&format!("of the requests to {name} get {}", parts.join(", ")))
+}
+
+async fn secrets(session: &mut Session, command: SecretsCommand) -> Result<()> {
+    let path = |key: &str| format!("/secrets/{}", segment(key));
+    match command {
+        SecretsCommand::Set { app, key } => {
+            view::existing(session, &app).await?;
+            let value = SetSecret { value: first_line_of_stdin()?, hex: false };
+            change(session, &app, (Method::PUT, &path(&key)), &value).await?;
+            session.say_done(&format!("{app} has the secret {key}"))
         }
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        SecretsCommand::List { app } => {
+            let names = view::existing(session, &app).await?.secrets;
+            output::one(session.global.output, &names, &names.join("\n"), || output::lines(&names))
+        }
+        SecretsCommand::Delete { app, key } => {
+            change(session, &app, (Method::DELETE, &path(&key)), &json!({})).await?;
+            session.say_done(&format!("{app} has no secret {key} any more"))
+        }
     }
-    Ok(())
 }
 
 async fn delete(session: &mut Session, name: &str) -> Result<()> {
-    let service = existing(session, name).await?;
+    view::existing(session, name).await?;
     session.confirm(&format!("Delete the app {name} of tenant {} and all its versions", session.global.tenant()))?;
-    let others = others(session, name).await?;
-    for other in others.iter().map(|other| other.name.as_str()).chain([name]) {
-        let path = path(session, other);
-        session.write_only(Method::DELETE, &path, &json!({})).await?;
+    match change(session, name, (Method::DELETE, ""), &json!({})).await? {
+        Some(_) => session.say_done(&format!("app {name} is deleted")),
+        None => Ok(()),
     }
-    if session.global.dry_run {
-        return Ok(());
-    }
-    wait_until_gone(session, name).await?;
-    secrets::forget_all(session, &service.spec.machine).await?;
-    for version in versions(session, name).await? {
-        deploy::forget(session, name, version.number).await?;
-    }
-    session.say_done(&format!("app {name} is deleted"))
 }

@@ -6,6 +6,7 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
+use smartnode_api::types::APP_VARIABLE;
 use smartnode_compose::dotenv;
 use smartnode_platform::engine::{Log, Settings};
 use smartnode_platform::limits::Limits;
@@ -16,9 +17,6 @@ use tokio::process::{Child, Command};
 
 use super::args::{DevArgs, SourceArgs};
 use super::store::LocalStore;
-
-/// Prefix of the environment variables that hold the variables of an app.
-pub const VARIABLE: &str = "APP_VAR_";
 
 /// Files with variables in the folder of an app in development. The first one that is there counts, as with wrangler.
 const FILES: [&str; 2] = [".dev.vars", ".env"];
@@ -69,7 +67,7 @@ pub fn settings(limits: Limits, variables: &[(String, String)]) -> Settings {
 pub fn spawn(args: &DevArgs, store: &LocalStore, more: &[String]) -> Result<Child> {
     let program = std::env::current_exe()?;
     let variables = variables_of(&args.source)?;
-    let variables = variables.into_iter().map(|(key, value)| (format!("{VARIABLE}{key}"), value));
+    let variables = variables.into_iter().map(|(key, value)| (format!("{APP_VARIABLE}{key}"), value));
     let mut command = Command::new(program);
     command.args(["app-server", "--loopback", "--listen", &args.listen.text, "--folder"]).arg(&args.source.folder);
     command.arg("--kv").arg(store.socket()).arg("--db").arg(store.database());
@@ -80,7 +78,7 @@ pub fn spawn(args: &DevArgs, store: &LocalStore, more: &[String]) -> Result<Chil
 
 /// The app's variables in the environment of its process.
 fn variables(environment: impl Iterator<Item = (String, String)>) -> BTreeMap<String, String> {
-    let named = |(key, value): (String, String)| Some((key.strip_prefix(VARIABLE)?.to_owned(), value));
+    let named = |(key, value): (String, String)| Some((key.strip_prefix(APP_VARIABLE)?.to_owned(), value));
     environment.filter_map(named).collect()
 }
 

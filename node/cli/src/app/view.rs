@@ -1,47 +1,18 @@
-//! The output of `app list` and `app inspect`.
+//! The output of `app list`, `app inspect` and `app logs`.
 
 use fabric::human;
-use fabric::model::Domain;
-use serde::Serialize;
-use smartnode_api::client::Address;
-use smartnode_api::types::{List, Status};
-use smartnode_settings::error::Result;
+use smartnode_api::client::{Address, segment};
+use smartnode_api::types::{Answer, App, Machine, Status};
+use smartnode_deploy::app::LABEL;
+use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::previews::{self, Preview};
-use super::process::VARIABLE;
-use super::service::{Instance, LABEL, Service, Version, existing, version, versions};
-use super::{schedules, secrets};
+use super::args::AppLogsArgs;
 use crate::flags::ListArgs;
 use crate::lists::{list_all, list_query};
+use crate::order::explained;
 use crate::output::{self, Row};
 use crate::session::Session;
-
-/// An app, as it is printed.
-#[derive(Debug, Clone, Serialize)]
-pub struct App {
-    pub name: String,
-    /// The address of the app.
-    pub url: String,
-    pub version: u32,
-    pub ready: u32,
-    pub wanted: u32,
-    pub created_ms: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub waiting: Option<String>,
-    pub instances: Vec<Instance>,
-    /// Schedules on which its function `scheduled` is called.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub schedules: Vec<String>,
-    /// Other versions that are running beside it.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub previews: Vec<Preview>,
-    /// Versions for a rollback.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub versions: Vec<Version>,
-    /// Only the names.
-    pub variables: Vec<String>,
-    pub secrets: Vec<String>,
-}
+use crate::together::{LogSelection, print_logs};
 
 impl Row for App {
     const COLUMNS: &'static [&'static str] = &["name", "url", "version", "ready", "created"];
@@ -58,32 +29,6 @@ impl Row for App {
     }
 }
 
-impl App {
-    /// Describes the app of a service. `host` is the host of a node, for the address.
-    fn of(service: Service, host: &str) -> Self {
-        let machine = &service.spec.machine;
-        let variables = machine.env.keys().filter_map(|key| key.strip_prefix(VARIABLE));
-        let domain = machine.domains.iter().find_map(|text| Domain::parse(text));
-        let domain = domain.map(|domain| format!("http://{}", domain.place()));
-        let port = machine.publish.first().map(|port| format!("http://{host}:{}", port.host_port));
-        App {
-            url: domain.or(port).unwrap_or_default(),
-            version: version(&service.name, &machine.image).unwrap_or(0),
-            variables: variables.map(str::to_owned).collect(),
-            secrets: secrets::of(machine).into_keys().collect(),
-            name: service.name,
-            ready: service.ready,
-            wanted: service.wanted,
-            created_ms: service.created_ms,
-            waiting: service.waiting,
-            instances: service.machines,
-            schedules: Vec::new(),
-            previews: Vec::new(),
-            versions: Vec::new(),
-        }
-    }
-}
-
 /// The host in the address of a node, in the form for URLs.
 fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
@@ -94,62 +39,78 @@ async fn address(session: &mut Session) -> Result<String> {
     if let Address::Tls(authority) = session.client.address() {
         return Ok(host(authority).to_owned());
     }
-    let status: Status = session.client.get("/v1/status").await?;
-    Ok(host(&status.address).to_owned())
+    match session.client.get::<Status>("/v1/status").await {
+        // A tenant that asks at a node's own socket or loopback address is on that host.
+        Err(failure) if failure.class == smartnode_api::failure::Class::Denied => Ok("localhost".to_owned()),
+        status => Ok(host(&status?.address).to_owned()),
+    }
 }
 
-/// An app with its versions, schedules and previews.
+/// Fills in the addresses that only a client knows.
+fn at(mut app: App, host: &str) -> App {
+    let url = |port: Option<u16>| port.map(|port| format!("http://{host}:{port}")).unwrap_or_default();
+    if app.url.is_empty() {
+        app.url = url(app.port);
+    }
+    app.previews.iter_mut().for_each(|preview| preview.url = url(preview.port));
+    app
+}
+
+/// The path of an app in the API.
+pub fn path(session: &Session, name: &str) -> String {
+    session.tenant_path(&format!("apps/{}", segment(name)))
+}
+
+/// An app, which must exist.
+///
+/// # Errors
+/// `not found`, and errors of the API.
+pub async fn existing(session: &mut Session, name: &str) -> Result<App> {
+    Ok(session.client.get::<Answer<App>>(&path(session, name)).await.map_err(explained)?.item)
+}
+
+/// An app with its addresses.
 pub async fn inspect(session: &mut Session, name: &str) -> Result<App> {
-    let service = existing(session, name).await?;
-    let host = address(session).await?;
-    let (versions, schedules) = (versions(session, name).await?, schedules::list(session, &service).await?);
-    let previews = previews::list(session, name, &host).await?;
-    Ok(App { versions, schedules, previews, ..App::of(service, &host) })
+    let app = existing(session, name).await?;
+    Ok(at(app, &address(session).await?))
 }
 
 /// `app list`.
 pub async fn list(session: &mut Session, args: &ListArgs) -> Result<()> {
-    let path = session.tenant_path("services");
-    let services: List<Service> = list_all(session, &path, &list_query(args)).await?;
+    let path = session.tenant_path("apps");
+    let mut apps = list_all::<App>(session, &path, &list_query(args)).await?;
     let host = address(session).await?;
-    // Jobs and previews of an app have the label, too.
-    let is_app = |service: &Service| service.spec.machine.labels.get(LABEL) == Some(&service.name);
-    let apps = List {
-        items: services.items.into_iter().filter(is_app).map(|service| App::of(service, &host)).collect(),
-        next_cursor: None,
-        staleness_ms: services.staleness_ms,
-        unreachable: services.unreachable,
-        partial: services.partial,
-    };
+    apps.items = apps.items.into_iter().map(|app| at(app, &host)).collect();
     output::list(session.global.output, &apps)
+}
+
+/// `app logs`: the merged output of all machines of an app, of its schedules and of its previews.
+pub async fn logs(session: &mut Session, AppLogsArgs { name, follow, tail }: AppLogsArgs) -> Result<()> {
+    existing(session, &name).await?;
+    let query = list_query(&ListArgs { labels: vec![format!("{LABEL}={name}")] });
+    let machines = async |session: &mut Session| -> Result<Vec<String>> {
+        let path = session.tenant_path("machines");
+        let machines = list_all::<Machine>(session, &path, &query).await?.items;
+        if machines.is_empty() && !follow {
+            return Err(CliError::new(Exit::NotFound, format!("no instance of {name} runs"))
+                .hint(format!("to see the next one from its start: smartnode app logs {name} --follow")));
+        }
+        Ok(machines.into_iter().map(|machine| machine.name).collect())
+    };
+    print_logs(session, &LogSelection { follow, tail, ..LogSelection::default() }, machines).await
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
-    fn a_url_has_the_host_of_a_node() {
+    fn a_url_has_the_host_of_a_node_unless_the_app_has_a_domain() {
         assert_eq!((host("10.0.0.1:7420"), host("[fd00::1]:7420")), ("10.0.0.1", "[fd00::1]"));
-    }
-
-    #[test]
-    fn a_service_is_shown_as_an_app() {
-        let service = json!({
-            "name": "shop", "wanted": 2, "ready": 1, "created_ms": 5, "template": 4,
-            "spec": { "replicas": 2, "machine": {
-                "image": "app-shop-3", "env": { "APP_VAR_A": "1", "PATH": "/" }, "secrets": { "/run/secrets/app/B:ro": "b@1" },
-                "publish": [{ "host_port": 8081, "machine_port": 8080 }], "labels": { "app": "shop" },
-            } },
-            "machines": [{ "name": "shop-1", "node": "n1", "state": "running", "ready": true, "template": 4 }],
-        });
-        let mut service: Service = serde_json::from_value(service).unwrap();
-        let app = App::of(service.clone(), "10.0.0.1");
-        assert_eq!((app.url.as_str(), app.version, app.instances.len()), ("http://10.0.0.1:8081", 3, 1));
-        assert_eq!((app.variables, app.secrets), (vec!["A".to_owned()], vec!["B".to_owned()]));
-        service.spec.machine.domains = vec!["shop.example.org/a=8080".into()];
-        assert_eq!(App::of(service, "10.0.0.1").url, "http://shop.example.org/a");
+        let url = |url: &str| at(App { url: url.into(), port: Some(8081), ..App::default() }, "10.0.0.1").url;
+        assert_eq!(
+            (url(""), url("http://shop.example")),
+            ("http://10.0.0.1:8081".into(), "http://shop.example".into())
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Builds images with a builder of this host, and streams them to the cluster without a file in between.
+//! Builds images with a builder of this host, and sends the cluster the parts that it lacks, without a file in between.
 #![expect(
     clippy::disallowed_methods,
     reason = "writes the build file that stands in a compose file, for the builder to read"
@@ -8,16 +8,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use axum::body::Body;
+use axum::http::Method;
 use fabric::programs;
 use smartnode_api::client::segment;
-use smartnode_api::types::Image;
+use smartnode_api::types::{Chunks, Image};
 use smartnode_compose::plan::{BUILDERS, Build};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::process::Command;
-use tokio_util::io::ReaderStream;
 
 use crate::session::Session;
+use crate::upload::upload;
 
 /// The first builder that is installed on this host, with its name.
 fn builder() -> Result<(&'static str, PathBuf)> {
@@ -84,8 +84,15 @@ pub async fn build(session: &mut Session, build: &Build) -> Result<()> {
         .spawn()
         .map_err(unusable)?;
     let archive = saving.stdout.take().ok_or_else(|| unusable(io::ErrorKind::BrokenPipe.into()))?;
-    let path = session.tenant_path(&format!("archives?name={}", segment(&build.image)));
-    let image: Image = session.client.upload(&path, Body::from_stream(ReaderStream::new(archive))).await?;
+    let archive = std::fs::File::from(archive.into_owned_fd()?);
+    let chunks = upload(session, &format!("image {}", build.image), archive).await?;
+    if !saving.wait().await.map_err(unusable)?.success() {
+        return Err(CliError::new(Exit::Failed, format!("{name} could not save the image of {}", build.service)));
+    }
+    let (path, mut client) =
+        (session.tenant_path(&format!("images/{}/import", segment(&build.image))), session.client.another());
+    client.timeout = smartnode_api::limits::API_PACK_TIMEOUT;
+    let image: Image = client.send(Method::POST, &path, &Chunks { chunks }).await?;
     session.say(&format!("image {} is built", image.name));
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
-use smartnode_api::types::{Image, Network};
+use smartnode_api::types::{Image, Network, closed_firewall};
 use smartnode_compose::export::{self as file, Running};
 use smartnode_compose::plan;
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -74,15 +74,9 @@ pub async fn export(session: &mut Session, args: ExportArgs) -> Result<()> {
     output::inspect(session.global.output, &file::export(name, &running, &networks), name)
 }
 
-/// The firewall of a network whose machines reach each other alone: `internal` in a compose file.
-pub fn closed(subnets: &[String]) -> Vec<String> {
-    let inside = subnets.iter().map(|subnet| format!("allow out any to {subnet}"));
-    inside.chain(["deny out any to any".to_owned()]).collect()
-}
-
 /// Converts a network. Compose files have no firewall rules, so others than those of a closed network are told.
 fn network(session: &Session, there: &Network) -> plan::Network {
-    let internal = there.firewall == closed(&there.subnets);
+    let internal = there.firewall == closed_firewall(&there.subnets);
     if !internal && !there.firewall.is_empty() {
         session.say(&format!("the firewall rules of network {} are not in the file", there.name));
     }
@@ -118,7 +112,7 @@ mod tests {
 
     #[test]
     fn the_rules_of_a_closed_network_are_written_as_the_api_shows_them() {
-        let rules = closed(&["10.9.0.0/24".to_owned(), "fd09::/64".to_owned()]);
+        let rules = closed_firewall(&["10.9.0.0/24".to_owned(), "fd09::/64".to_owned()]);
         let shown = |rule: &String| rule.parse::<fabric::model::firewall::FirewallRule>().unwrap().to_string();
         assert_eq!(rules.iter().map(shown).collect::<Vec<_>>(), rules);
     }

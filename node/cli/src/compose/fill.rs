@@ -1,33 +1,22 @@
-//! Copies folders of this host into volumes: all of a folder into a new volume, before any service uses it, and later
-//! changes on request.
+//! Sends folders of this host for their volumes: all of a folder for a new volume, and later changes on request.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufWriter};
 use std::path::{Path, PathBuf};
 
-use axum::http::Method;
 use clap::ValueEnum;
 use fabric::human;
-use serde_json::{Value, json};
-use smartnode_api::HIDDEN;
 use smartnode_api::client::segment;
-use smartnode_api::failure::Class;
-use smartnode_api::types::{Answer, CopyFiles, CreateImage, Machine, MachineState, Volume};
-use smartnode_compose::Project;
-use smartnode_compose::plan::{self, Plan, Service};
+use smartnode_api::types::{Answer, PlannedFolder, ProjectFolder, Volume};
+use smartnode_compose::files::{Files, Found};
+use smartnode_runtime::files::{Tree, pack_some};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::disk;
+use super::disk::{self, Disk};
 use super::folders::{Changes, Note, Survey, is_gone, mark};
-use super::project::{FILL, PROJECT_LABEL, located, of_project};
-use super::storage::Volumes;
-use crate::copy;
-use crate::lists::list_all;
 use crate::session::Session;
+use crate::upload::upload;
 
-/// The program of machines that fill a volume, which only has to wait.
-const WAITER: &str = "/bin/sleep";
-/// Where these machines have the volume.
-const PLACE: &str = "/fill";
 /// Sockets and devices that are named.
 const NAMED: usize = 5;
 
@@ -40,243 +29,136 @@ pub enum SyncMode {
     Delete,
 }
 
-/// What copying needs to know.
-pub struct Filling<'a> {
-    /// The files.
-    pub project: &'a Project,
-    /// The plan from the files.
-    pub plan: &'a Plan,
-    /// Names of the images in the cluster, by service.
-    pub images: &'a BTreeMap<String, String>,
-    /// The volumes that the cluster has.
-    pub there: &'a Volumes,
-    /// Whether later changes of folders are copied.
-    pub sync: Option<SyncMode>,
+/// What was sent of the folders of a project.
+#[derive(Debug, Default)]
+pub struct Sent {
+    /// The folders for the request, by path.
+    pub folders: BTreeMap<String, ProjectFolder>,
+    /// For when the request is done: each volume with its new note, and words for the user.
+    afterwards: Vec<(String, Note, Option<String>)>,
 }
 
-/// A running machine in which files are written to a volume.
-struct Writer {
-    machine: String,
-    path: String,
-    /// It was made for this alone.
-    is_helper: bool,
-}
-
-impl Filling<'_> {
-    /// Fills new volumes, and copies changes.
+impl Sent {
+    /// Sends what the volumes of a plan need. `directory` is that of the project.
     ///
     /// # Errors
-    /// When a folder does not fit, or a machine cannot be started for that.
-    pub async fn all(&self, session: &mut Session) -> Result<()> {
-        for volume in self.plan.volumes.iter().filter(|volume| !volume.is_own()) {
-            self.one(session, volume).await?;
+    /// When a folder cannot be read, or does not fit.
+    pub async fn of(
+        session: &Session,
+        planned: &[PlannedFolder],
+        directory: &str,
+        sync: Option<SyncMode>,
+    ) -> Result<Self> {
+        let mut sent = Sent::default();
+        for volume in planned {
+            let folder = &volume.path;
+            if Disk.find(folder) != Some(Found::Folder) {
+                tell_missing(session, volume, directory);
+                continue;
+            }
+            // Projects of version 0.3 may have several volumes for one folder, which all get the same.
+            let same = || planned.iter().filter(|other| other.path == *folder);
+            if sent.folders.contains_key(folder) {
+                continue;
+            }
+            let survey = Survey::of(folder)
+                .map_err(|error| CliError::new(Exit::Failed, format!("cannot copy the folder {folder}: {error}")))?;
+            let content = match same().find(|volume| volume.empty) {
+                Some(empty) => sent.whole(session, empty, survey).await?,
+                None => sent.changes(session, volume, survey, sync).await?,
+            };
+            sent.folders.insert(folder.clone(), content);
         }
-        Ok(())
+        Ok(sent)
     }
 
-    async fn one(&self, session: &mut Session, volume: &plan::Volume) -> Result<()> {
-        let there = self.there.get(&volume.name);
-        if volume.external && there.is_none() {
-            // A machine that mounts a missing volume would create an empty one.
-            let error = CliError::new(Exit::NotFound, format!("there is no volume {}", volume.name))
-                .hint(format!("smartnode volume create {}", volume.name));
-            return Err(located(self.project, &["volumes", &volume.name], "", error));
-        }
-        let Some(there) = there else { return Ok(()) };
-        let Some(folder) = &volume.filled_from else {
-            self.tell_missing(session, volume, there);
-            return Ok(());
-        };
-        let survey = Survey::of(folder)
-            .map_err(|error| CliError::new(Exit::Failed, format!("cannot copy the folder {folder}: {error}")))?;
-        let is_used = there.node.is_some() || there.nfs.is_some();
-        // A helper that is left from an earlier run means that the volume is incomplete.
-        let helper = machine_path(session, &helper_of(&volume.name));
-        if is_used && session.client.get::<Value>(&helper).await.is_err() {
-            return self.follow(session, there, folder, survey).await;
-        }
-        let users: Vec<&str> = self.users(&volume.name).iter().map(|service| service.machine.user.as_str()).collect();
+    async fn whole(&mut self, session: &Session, volume: &PlannedFolder, survey: Survey) -> Result<ProjectFolder> {
+        let (folder, mut content) = (&volume.path, ProjectFolder::default());
+        let users: Vec<&str> = volume.users.iter().map(String::as_str).collect();
         if !disk::is_empty(folder) || survey.has_meaning(nix::unistd::geteuid().as_raw(), &users) {
-            check_size(there, folder, survey.bytes)?;
-            let Some(writer) = self.helper(session, &volume.name).await? else { return Ok(()) };
-            // If the copy fails, the helper stays, so that the next run continues.
-            send(session, &writer, folder, None).await?;
-            end(session, &writer).await?;
+            check_size(volume.size_bytes, folder, survey.bytes)?;
+            content.chunks = send(session, folder, None).await?;
             tell_special(session, folder, &survey.special);
-            session.say(&format!("volume {} has the content of {folder}", volume.name));
         }
-        note(&there.id, Note { folder: folder.clone(), files: survey.files, told: 0 });
-        Ok(())
+        self.afterwards.push((
+            volume.volume.clone(),
+            Note { folder: folder.clone(), files: survey.files, told: 0 },
+            None,
+        ));
+        Ok(content)
     }
 
-    /// The services that mount a volume.
-    fn users(&self, volume: &str) -> Vec<&Service> {
-        let is_it = |mount: &String| mount.split(':').next() == Some(volume);
-        self.plan.services.iter().filter(|service| service.machine.volumes.iter().any(is_it)).collect()
-    }
-
-    /// Tells when a folder from outside of the project is not on this host. It may be on a node.
-    fn tell_missing(&self, session: &Session, volume: &plan::Volume, there: &Volume) {
-        let Some(folder) = volume.folder.as_ref().filter(|_| there.node.is_none()) else { return };
-        if !Path::new(folder).starts_with(&self.project.folder) && !Path::new(folder).exists() {
-            session.say(&format!(
-                "{folder} is not on this host, so volume {} begins empty. To use the folder of a node: smartnode volume \
-                 create NAME --host-path {folder} --node NODE",
-                volume.name
-            ));
-        }
-    }
-
-    /// Copies what has changed in a folder since its volume was filled, or tells once that it has changed.
-    async fn follow(&self, session: &mut Session, there: &Volume, folder: &str, survey: Survey) -> Result<()> {
-        let known = Note::read(&there.id);
+    /// Sends what has changed in a folder since its volume was filled, or tells once that it has changed.
+    async fn changes(
+        &mut self,
+        session: &Session,
+        volume: &PlannedFolder,
+        survey: Survey,
+        sync: Option<SyncMode>,
+    ) -> Result<ProjectFolder> {
+        let (folder, id) = (&volume.path, volume.volume_id.as_deref().unwrap_or_default());
+        let (known, mut content) = (Note::read(id), ProjectFolder { partial: true, ..ProjectFolder::default() });
         let (is_known, before) = (known.is_some(), known.unwrap_or_default());
         let Changes { changed, mut removed } = before.changes(&survey);
         removed.retain(|path| is_gone(folder, path));
-        let Some(sync) = self.sync else {
+        let Some(sync) = sync else {
             let state = mark(&survey);
             if is_known && !(changed.is_empty() && removed.is_empty()) && before.told != state {
                 session.say(&format!(
                     "{} of {folder} changed since the last copy into volume {}: up --sync copies the changes",
                     human::count(changed.len() + removed.len(), "file"),
-                    there.name
+                    volume.volume
                 ));
-                note(&there.id, Note { told: state, ..before });
+                // Without a note, it is said again.
+                let _ = Note { told: state, ..before }.write(id);
             }
-            return Ok(());
+            return Ok(content);
         };
-        let (mut files, deletes) = (survey.files, sync == SyncMode::Delete);
-        if !changed.is_empty() || (deletes && !removed.is_empty()) {
-            let writer = match self.running(session, &there.name).await? {
-                Some(writer) => Some(writer),
-                None => self.helper(session, &there.name).await?,
-            };
-            let Some(writer) = writer else { return Ok(()) };
-            let wanted: BTreeSet<PathBuf> = changed.iter().map(|path| Path::new(".").join(path)).collect();
-            send(session, &writer, folder, Some(wanted)).await?;
-            if deletes {
-                let paths: Vec<String> = removed.iter().map(|path| format!("{}/{path}", writer.path)).collect();
-                copy::remove(session, &writer.machine, &paths).await?;
-            }
-            end(session, &writer).await?;
-            let count = changed.len() + if deletes { removed.len() } else { 0 };
-            session.say(&format!("volume {} follows {} of {folder}", there.name, human::count(count, "file")));
+        if !changed.is_empty() {
+            content.chunks =
+                send(session, folder, Some(changed.iter().map(|path| Path::new(".").join(path)).collect())).await?;
         }
-        if !deletes && !removed.is_empty() {
+        let mut files = survey.files;
+        if sync == SyncMode::Delete {
+            content.removed = removed;
+        } else if !removed.is_empty() {
             let count = human::count(removed.len(), "file");
             session
                 .say(&format!("{count} deleted from {folder} stay in the volume: up --sync=delete deletes them, too"));
             // They are remembered for that.
             files.extend(removed.into_iter().filter_map(|path| Some((path.clone(), *before.files.get(&path)?))));
         }
-        note(&there.id, Note { folder: folder.to_owned(), files, told: 0 });
-        Ok(())
+        let count = changed.len() + content.removed.len();
+        let words = format!("volume {} follows {} of {folder}", volume.volume, human::count(count, "file"));
+        let note = Note { folder: folder.clone(), files, told: 0 };
+        self.afterwards.push((volume.volume.clone(), note, (count > 0).then_some(words)));
+        Ok(content)
     }
 
-    /// A machine of the project that runs and writes to a volume.
-    async fn running(&self, session: &mut Session, volume: &str) -> Result<Option<Writer>> {
-        let path = session.tenant_path("machines");
-        let machines = list_all::<Machine>(session, &path, &of_project(&self.plan.project)).await?.items;
-        let writer =
-            machines.into_iter().filter(|machine| machine.status.state == MachineState::Running).find_map(|machine| {
-                let mut mounts = machine.spec.volumes.iter().map(|mount| mount.split(':').collect::<Vec<&str>>());
-                let path = mounts.find_map(|mount| match mount[..] {
-                    [name, path] | [name, path, "rw"] if name == volume => Some(path.to_owned()),
-                    _ => None,
-                })?;
-                Some(Writer { machine: machine.name, path, is_helper: false })
-            });
-        Ok(writer)
-    }
-
-    /// Starts a machine that mounts the volume and waits.
-    async fn helper(&self, session: &mut Session, volume: &str) -> Result<Option<Writer>> {
-        let users = self.users(volume);
-        let Some(image) = users.first().and_then(|service| self.images.get(&service.key)) else { return Ok(None) };
-        let (helper, node) = (helper_of(volume), node_of(session, &users).await?);
-        // The image's health check is disabled, since the helper does not run the image's program.
-        let machine = |image: &str| {
-            let spec = json!({
-                "image": image, "entrypoint": [WAITER], "command": ["86400"], "user": "0", "restart": "never",
-                "volumes": [format!("{volume}:{PLACE}")], "labels": { PROJECT_LABEL: self.plan.project },
-                "health": { "test": ["NONE"] }, "node": node,
-            });
-            json!({ "name": helper, "spec": spec })
-        };
-        let (machines, own) = (session.tenant_path("machines"), machine_path(session, &helper));
-        match session.client.get::<Value>(&own).await {
-            Ok(_) => {}
-            Err(failure) if failure.class == Class::NotFound => {
-                session.write_only(Method::POST, &machines, &machine(image)).await?;
+    /// Notes what the volumes have now. Without a note, changes of a folder are not noticed until the next `--sync`.
+    pub async fn note(self, session: &mut Session) {
+        for (volume, note, words) in self.afterwards {
+            words.iter().for_each(|words| session.say(words));
+            let path = session.tenant_path(&format!("volumes/{}", segment(&volume)));
+            if let Ok(Answer { item, .. }) = session.client.get::<Answer<Volume>>(&path).await {
+                let _ = note.write(&item.id);
             }
-            Err(failure) => return Err(failure.into()),
-        }
-        let (look, running) = (format!("smartnode machine inspect {helper}"), format!("{own}?wait=running"));
-        let mut there = session.wait_for::<Answer<Machine>>(&running, &look).await;
-        // The machine failed, probably because its image has no such program.
-        if there.as_ref().is_err_and(|error| error.exit == Exit::Conflict) && pack(session, &helper).await.is_ok() {
-            end_machine(session, &own, &look).await?;
-            session.write_only(Method::POST, &machines, &machine(&helper)).await?;
-            there = session.wait_for::<Answer<Machine>>(&running, &look).await;
-        }
-        if let Err(error) = there {
-            let by_hand = format!("or fill the volume by hand and delete machine {helper}");
-            return Err(error.hint(format!("the image {image} needs {WAITER} to be filled from here, {by_hand}")));
-        }
-        Ok(Some(Writer { machine: helper, path: PLACE.to_owned(), is_helper: true }))
-    }
-}
-
-/// Deletes a machine that was made for copying, with its image.
-async fn end(session: &mut Session, writer: &Writer) -> Result<()> {
-    if !writer.is_helper {
-        return Ok(());
-    }
-    let helper = &writer.machine;
-    let (own, look) = (machine_path(session, helper), format!("smartnode machine inspect {helper}"));
-    end_machine(session, &own, &look).await?;
-    let image = session.tenant_path(&format!("images/{}", segment(helper)));
-    // Usually there is no such image.
-    let _ = session.client.send_only(Method::DELETE, &image, &json!({})).await;
-    Ok(())
-}
-
-/// The node for a volume of these services: the one that they name, or that of their other volumes. If there is none, the
-/// scheduler chooses.
-async fn node_of(session: &mut Session, users: &[&Service]) -> Result<Option<String>> {
-    if let Some(node) = users.iter().find_map(|service| service.machine.node.as_ref()) {
-        return Ok(Some(node.clone()));
-    }
-    for mount in users.iter().flat_map(|service| &service.machine.volumes) {
-        let name = mount.split(':').next().unwrap_or_default();
-        // Asked for anew: the volume before this one may have got its node just now.
-        let path = session.tenant_path(&format!("volumes/{}", segment(name)));
-        match session.client.get::<Answer<Volume>>(&path).await {
-            Ok(Answer { item, .. }) if item.node.as_ref().is_some_and(|node| node != HIDDEN) => return Ok(item.node),
-            Err(failure) if !matches!(failure.class, Class::NotFound | Class::Invalid) => return Err(failure.into()),
-            _ => {}
         }
     }
-    Ok(None)
 }
 
-/// The name of the machine that fills a volume.
-fn helper_of(volume: &str) -> String {
-    plan::names::plain(&format!("{volume}{FILL}"))
-}
-
-fn machine_path(session: &Session, name: &str) -> String {
-    session.tenant_path(&format!("machines/{}", segment(name)))
-}
-
-/// Writes a note about a volume. Without it, changes of the folder are not noticed until the next `--sync`.
-fn note(volume: &str, note: Note) {
-    let _ = note.write(volume);
+/// Tells when a folder from outside of the project is not on this host. It may be on a node.
+fn tell_missing(session: &Session, PlannedFolder { path, volume, empty, .. }: &PlannedFolder, directory: &str) {
+    if *empty && !Path::new(path).starts_with(directory) && !Path::new(path).exists() {
+        session.say(&format!(
+            "{path} is not on this host, so volume {volume} begins empty. To use the folder of a node: smartnode volume \
+             create NAME --host-path {path} --node NODE"
+        ));
+    }
 }
 
 /// Refuses a folder that is larger than its volume.
-fn check_size(there: &Volume, folder: &str, bytes: u64) -> Result<()> {
-    let size = there.size_bytes;
+fn check_size(size: u64, folder: &str, bytes: u64) -> Result<()> {
     // The file system needs some space itself. A folder of a host has no size.
     if bytes <= size / 100 * 97 || size == 0 {
         return Ok(());
@@ -298,19 +180,15 @@ fn tell_special(session: &Session, folder: &str, special: &[String]) {
     }
 }
 
-/// Copies a folder, or some of its files, with owners, modes and times.
-async fn send(session: &mut Session, writer: &Writer, folder: &str, wanted: Option<BTreeSet<PathBuf>>) -> Result<()> {
-    let files = CopyFiles { path: writer.path.clone(), into: true, owners: true, ..CopyFiles::default() };
-    copy::send(session, &writer.machine, &files, (format!("{folder}/."), false), wanted).await.map(drop)
-}
-
-/// Creates an image with only the waiting program, in case the image of the services has none.
-async fn pack(session: &mut Session, name: &str) -> Result<()> {
-    let body = CreateImage { name: name.to_owned(), from_host: vec![WAITER.to_owned()] };
-    session.write_only(Method::POST, &session.tenant_path("images"), &body).await
-}
-
-async fn end_machine(session: &mut Session, path: &str, look: &str) -> Result<()> {
-    session.write_only(Method::DELETE, path, &json!({})).await?;
-    session.wait_for::<Value>(&format!("{path}?wait=gone"), look).await.map(drop)
+/// Sends a folder, or some of its files, as an archive with owners, modes and times.
+#[expect(clippy::disallowed_methods, reason = "reads the user's files, which no seam covers")]
+async fn send(session: &Session, folder: &str, wanted: Option<BTreeSet<PathBuf>>) -> Result<Vec<String>> {
+    let ((archive, into), path) = (io::pipe()?, format!("{folder}/."));
+    let packed = tokio::task::spawn_blocking(move || {
+        let is_wanted = |name: &Path| wanted.as_ref().is_none_or(|wanted| wanted.contains(name));
+        pack_some(&Tree::here()?, &path, false, &is_wanted, BufWriter::new(into))
+    });
+    let chunks = upload(session, folder, archive).await?;
+    packed.await.map_err(io::Error::from)??;
+    Ok(chunks)
 }

@@ -1,41 +1,46 @@
-//! The images of a project: each is found in the cluster, pulled or built before any service starts.
+//! The images of a project that can be built. Only this host has their sources; the cluster pulls all others itself.
 
 use std::collections::BTreeMap;
 
 use smartnode_api::failure::Failure;
-use smartnode_api::types::Image;
+use smartnode_api::types::{Image, RegistryLogin};
 use smartnode_compose::Project;
 use smartnode_compose::plan::{Build, Plan, Pull};
 use smartnode_settings::error::{Exit, Result};
 
 use super::build;
 use super::project::located;
-use crate::image::{PullPolicy, ensured, find};
+use crate::image::{PullPolicy, ensured, find, for_image};
 use crate::session::Session;
 
-/// The images in the cluster, by service. `pull` replaces what the files say about pulling, and with `anew` images are
-/// built even if the cluster has them.
+/// The names in the cluster of the images that services can build, by service. `pull` replaces what the files say about
+/// pulling, and with `anew` images are built even if the cluster has them.
 pub async fn images(
     session: &mut Session,
     project: &Project,
     plan: &Plan,
     (pull, anew): (Option<PullPolicy>, bool),
-) -> Result<BTreeMap<String, Image>> {
+) -> Result<BTreeMap<String, String>> {
     let mut images = BTreeMap::new();
     for service in &plan.services {
+        let Some(planned) = plan.builds.iter().find(|build| build.service == service.key) else { continue };
         let policy = pull.unwrap_or(match service.pull {
             Pull::Missing => PullPolicy::Missing,
             Pull::Always => PullPolicy::Always,
             Pull::Never => PullPolicy::Never,
         });
-        let (found, key) = match plan.builds.iter().find(|build| build.service == service.key) {
-            Some(planned) => (built(session, planned, policy, anew).await, "build"),
-            None => (pulled(session, &service.machine.image, policy).await, "image"),
-        };
-        let image = found.map_err(|error| located(project, &["services", &service.key, key], "", error))?;
-        images.insert(service.key.clone(), image);
+        let found = built(session, planned, policy, anew).await;
+        let image = found.map_err(|error| located(project, &["services", &service.key, "build"], "", error))?;
+        images.insert(service.key.clone(), image.name);
     }
     Ok(images)
+}
+
+/// The user's logins for the images of the other services.
+pub fn logins(session: &Session, plan: &Plan) -> BTreeMap<String, RegistryLogin> {
+    let pulled = plan.services.iter().filter(|service| plan.builds.iter().all(|build| build.service != service.key));
+    let names: std::collections::BTreeSet<&String> = pulled.map(|service| &service.machine.image).collect();
+    names.into_iter().filter_map(|name| Some((name.clone(), for_image(session, name)?))).collect()
 }
 
 async fn known(session: &mut Session, name: &str) -> Result<Image> {

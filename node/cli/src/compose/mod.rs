@@ -1,21 +1,18 @@
 //! `up`, `down`, `ps`, `logs`, `config` and `export`: applications that compose files describe.
 //!
-//! The client interprets the file with `smartnode-compose`. The cluster only sees finished services, networks and
-//! volumes. Each has the project as a label, or as the prefix of its name.
+//! The client resolves the files with `smartnode-compose`, since only it has them. The cluster keeps the resolved project, and
+//! brings it about (`smartnode-deploy`).
 
 mod build;
 mod disk;
 mod down;
 mod export;
 mod fill;
-mod fit;
 mod folders;
 mod images;
+mod list;
 mod logs;
 mod project;
-mod services;
-mod steps;
-mod storage;
 mod up;
 
 use clap::Args;
@@ -27,6 +24,7 @@ use smartnode_settings::error::Result;
 use self::disk::Disk;
 pub use self::down::{DownArgs, down};
 pub use self::export::{ExportArgs, export};
+pub use self::list::{ProjectsArgs, projects};
 pub use self::logs::{LogsArgs, logs};
 use self::project::{ProjectArgs, is_of, of_project, tell};
 pub use self::up::{UpArgs, up};

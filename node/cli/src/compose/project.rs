@@ -2,21 +2,17 @@
 
 use clap::Args;
 use smartnode_api::client::segment;
+use smartnode_api::failure::Failure;
 use smartnode_api::limits::API_LIST_MAX;
-use smartnode_api::types::Machine;
+use smartnode_api::types::{Machine, ProjectSource};
+use smartnode_compose::parcel::Parcel;
 use smartnode_compose::{Level, Problem, Project, Remark, Wishes};
+use smartnode_deploy::project::{PROJECT_LABEL, source_of};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::disk::Disk;
-use super::steps::Present;
-use crate::lists::list_all;
 use crate::output;
 use crate::session::Session;
-
-/// The label that all machines of a project have.
-pub const PROJECT_LABEL: &str = "project";
-/// Suffix of the names of machines that fill a volume.
-pub const FILL: &str = "-fill";
 
 /// Which project, and which of its services.
 #[derive(Debug, Clone, Default, Args)]
@@ -114,10 +110,22 @@ pub fn of_project(name: &str) -> String {
     format!("limit={API_LIST_MAX}&label={}", segment(&format!("{PROJECT_LABEL}={name}")))
 }
 
-/// The services of a project that exist in the cluster.
-pub async fn present(session: &mut Session, name: &str) -> Result<Vec<Present>> {
-    let path = session.tenant_path("services");
-    Ok(list_all::<Present>(session, &path, &of_project(name)).await?.items)
+/// The path of a project in the API.
+pub fn path(session: &Session, name: &str) -> String {
+    session.tenant_path(&format!("projects/{}", segment(name)))
+}
+
+/// A project as a node takes it: resolved, with the files that it needs.
+pub fn source(project: &Project) -> Result<ProjectSource> {
+    Ok(source_of(project, Parcel::of(&Disk, project).map_err(wrong)?))
+}
+
+/// Adds the place in the files to a failure whose field points into them.
+pub fn placed(project: &Project, failure: Failure) -> CliError {
+    let (field, item) = (failure.refusal.field.clone().unwrap_or_default(), failure.refusal.value.clone());
+    let Some(pointer) = field.strip_prefix('/') else { return failure.into() };
+    let keys: Vec<String> = pointer.split('/').map(|key| key.replace("~1", "/").replace("~0", "~")).collect();
+    located(project, &keys.iter().map(String::as_str).collect::<Vec<_>>(), &item.unwrap_or_default(), failure.into())
 }
 
 #[cfg(test)]

@@ -1,31 +1,24 @@
-//! `up`: creates networks, images, volumes and services, in this order. Objects that are as planned do not change, so
-//! `up` can be repeated, also after an interruption.
-
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+//! `up`: resolves the files, builds images and sends folders. The cluster does the rest.
 
 use axum::http::Method;
 use clap::Args;
+use fabric::codes;
 use fabric::human::count;
-use fabric::model::Subnet;
-use smartnode_api::types::{CreateNetwork, Network, Node, SetSecret};
+use serde::Serialize;
+use smartnode_api::failure::{Class, Failure};
+use smartnode_api::types::{PlannedAction, PullWhen, PutProject, RollBackProject, UpOptions};
 use smartnode_compose::plan::{self, Plan};
 use smartnode_compose::{Level, Project};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::down::end;
-use super::export::closed;
-use super::fill::{Filling, SyncMode};
-use super::fit::fit;
-use super::images::images;
-use super::project::{ProjectArgs, located, present, tell, wrong};
-use super::services::{Work, published};
-use super::steps::{Present, hand_over, subnets};
-use super::{disk, storage};
+use super::disk::Disk;
+use super::fill::{Sent, SyncMode};
+use super::images::{images, logins};
+use super::project::{ProjectArgs, path, placed, source, tell, wrong};
 use crate::image::PullPolicy;
-use crate::lists::list_all;
+use crate::order::{self, Unfinished};
+use crate::output;
 use crate::session::Session;
-use crate::{output, secret};
 
 /// `up`.
 #[derive(Debug, Args)]
@@ -45,6 +38,9 @@ pub struct UpArgs {
     /// Copy changed files of folders again; =delete also deletes those that are no longer here
     #[arg(long, value_name = "WHAT", num_args = 0..=1, require_equals = true, default_missing_value = "changes")]
     sync: Option<SyncMode>,
+    /// Return to the last version that has worked, or =N to that one, and leave the files unread
+    #[arg(long, value_name = "VERSION", num_args = 0..=1, require_equals = true, conflicts_with_all = ["build", "sync"])]
+    rollback: Option<Option<u64>>,
     /// Return when everything is started: always the case, so this flag changes nothing
     #[arg(short, long)]
     detach: bool,
@@ -53,61 +49,131 @@ pub struct UpArgs {
     services: Vec<String>,
 }
 
+impl UpArgs {
+    fn options(&self, session: &Session) -> UpOptions {
+        UpOptions {
+            services: self.services.clone(),
+            pull: self.pull.map(|pull| match pull {
+                PullPolicy::Always => PullWhen::Always,
+                PullPolicy::Missing => PullWhen::Missing,
+                PullPolicy::Never => PullWhen::Never,
+            }),
+            remove_orphans: self.remove_orphans,
+            sync: self.sync.is_some(),
+            wait: session.global.wait,
+            ..UpOptions::default()
+        }
+    }
+}
+
 /// `up`; a dry run prints the plan.
 pub async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
+    if let Some(to) = args.rollback {
+        return roll_back(session, &args, to).await;
+    }
     let project = args.project.load(&args.services)?;
-    let mut plan = plan::plan_of(&disk::Disk, &project, &args.services).map_err(wrong)?;
+    let plan = plan::plan_of(&Disk, &project, &args.services).map_err(wrong)?;
     tell(session.global.quiet, &plan.remarks, Level::Info);
-    let refused = plan.refused().count();
-    let possible = if refused == 0 {
-        Ok(())
-    } else {
-        let words = format!("{} of the file cannot be done; nothing was changed", count(refused, "thing"));
-        Err(CliError::new(Exit::Usage, words).hint("change what is told as `not possible` above"))
-    };
     if session.global.dry_run {
         output::one(session.global.output, &plan, &plan.project, || shown(&plan))?;
-        return possible;
     }
-    possible?;
-    let there = present(session, &plan.project).await?.into_iter();
-    let own = plan::names::of_services(&project);
-    let (before, orphans): (Vec<Present>, Vec<Present>) = there.partition(|there| own.contains(&there.name));
-    let found = images(session, &project, &plan, (args.pull, args.build)).await?;
-    let images: BTreeMap<String, String> =
-        found.iter().map(|(service, image)| (service.clone(), image.name.clone())).collect();
-    fit(session, &mut plan, &images).await?;
-    networks(session, &project, &plan).await?;
-    secrets(session, &project, &mut plan).await?;
-    let mut volumes = storage::settle(session, &project, &mut plan, &found, &before).await?;
-    let published = published(session, &plan.project).await?;
-    let ended: BTreeSet<&str> =
-        orphans.iter().filter(|_| args.remove_orphans).map(|orphan| orphan.name.as_str()).collect();
-    let freed = hand_over(&mut plan, &published, &ended);
-    let mut work = Work::new((&project, &plan), &found, &before, &freed);
-    for orphan in orphans.iter().filter(|_| !args.remove_orphans) {
-        session.say(&format!("service {} is no longer in the file: up --remove-orphans deletes it", orphan.name));
+    if let refused @ 1.. = plan.refused().count() {
+        let words = format!("{} of the file cannot be done; nothing was changed", count(refused, "thing"));
+        return Err(CliError::new(Exit::Usage, words).hint("change what is told as `not possible` above"));
     }
-    work.check(session).await?;
-    if args.remove_orphans {
-        end(session, &orphans).await?;
+    let options = UpOptions { left_out: project.left_out.keys().cloned().collect(), ..args.options(session) };
+    let mut asked = PutProject { source: source(&project)?, options, ..PutProject::default() };
+    let path = path(session, &project.name);
+    if session.global.dry_run {
+        return rehearse(session, (&project, &plan), &path, &asked).await;
     }
-    storage::shape(session, &project, &plan, &mut volumes).await?;
-    Filling { project: &project, plan: &plan, images: &images, there: &volumes, sync: args.sync }.all(session).await?;
-    for service in &plan.services {
-        for (key, until) in &service.after {
-            if let Some(first) = plan.services.iter().find(|service| service.key == *key) {
-                work.wait(session, first, *until).await?;
-            }
-        }
-        work.apply(session, service).await?;
+    asked.images = images(session, &project, &plan, (args.pull, args.build)).await?;
+    let mut sent = Sent::default();
+    if plan.volumes.iter().any(|volume| volume.folder.is_some() || volume.filled_from.is_some()) {
+        let planned =
+            order::plan(session, Method::PUT, &path, &asked).await.map_err(|failure| placed(&project, failure))?;
+        sent = Sent::of(session, &planned.folders, &project.folder, args.sync).await?;
+        asked.source.folders.append(&mut sent.folders);
     }
-    for service in &plan.services {
-        work.finish(session, service).await?;
-    }
-    work.tell_troubles(session).await?;
+    asked.logins = logins(session, &plan);
+    let accept = |asked: &mut PutProject| asked.options.accept_loss = true;
+    carry_out(session, (Method::PUT, &path), (asked, accept), &project.name, Some(&project)).await?;
+    sent.note(session).await;
     let names: Vec<String> = plan.services.iter().map(|service| service.name.clone()).collect();
     output::one(session.global.output, &names, &names.join("\n"), || output::lines(&names))
+}
+
+/// Has the cluster carry a request out. If that would lose data, asks the user, and repeats it after `accept`.
+async fn carry_out<B: Serialize>(
+    session: &mut Session,
+    (method, path): (Method, &str),
+    (mut body, accept): (B, fn(&mut B)),
+    name: &str,
+    project: Option<&Project>,
+) -> Result<()> {
+    let look = format!("smartnode projects {name}");
+    let mut ended = order::carry_out(session, (method.clone(), path), &body, &look).await;
+    if let Err(Unfinished::Failed(Failure { refusal, .. })) = &ended
+        && refusal.code == codes::LOSS
+    {
+        session.say(&refusal.message);
+        session.confirm(&format!(
+            "Replace the machines, and lose what is in {}",
+            refusal.value.as_deref().unwrap_or("them")
+        ))?;
+        accept(&mut body);
+        ended = order::carry_out(session, (method, path), &body, &look).await;
+    }
+    match (ended, project) {
+        (Err(Unfinished::Failed(failure)), Some(project)) => Err(placed(project, failure)),
+        (ended, _) => Ok(ended.map(drop)?),
+    }
+}
+
+/// Says what the cluster would change. Without a node that can check the project, the plan of the files is all.
+async fn rehearse(session: &Session, (project, plan): (&Project, &Plan), path: &str, asked: &PutProject) -> Result<()> {
+    match order::plan(session, Method::PUT, path, asked).await {
+        Ok(planned) => tell_plan(session, &planned),
+        // A dry run builds nothing.
+        Err(failure) if failure.class == Class::NotFound && !plan.builds.is_empty() => {
+            session.say("dry run: images would be built first, and the rest is not checked");
+        }
+        Err(failure) if failure.refusal.field.is_none() && failure.class != Class::TooLarge => {
+            session.say(&format!("dry run: no node has checked this: {failure}"));
+        }
+        Err(failure) => return Err(placed(project, failure)),
+    }
+    Ok(())
+}
+
+/// Says the changes of a plan, and its notes.
+pub fn tell_plan(session: &Session, plan: &smartnode_api::types::DeploymentPlan) {
+    for change in &plan.changes {
+        let done = match change.action {
+            PlannedAction::Keep => continue,
+            PlannedAction::Create => "made",
+            PlannedAction::Update => "changed",
+            PlannedAction::Delete => "deleted",
+            PlannedAction::Pull => "pulled",
+        };
+        let fields = if change.fields.is_empty() { String::new() } else { format!(": {}", change.fields.join(", ")) };
+        session.say(&format!("{} {} would be {done}{fields}", change.kind, change.name));
+    }
+    plan.notes.iter().for_each(|note| session.say(note));
+    plan.losses.iter().for_each(|loss| session.say(&format!("what is in {loss} would be lost")));
+}
+
+async fn roll_back(session: &mut Session, args: &UpArgs, to: Option<u64>) -> Result<()> {
+    let (name, _) = args.project.known()?;
+    let (path, asked) =
+        (format!("{}/rollback", path(session, &name)), RollBackProject { to, options: args.options(session) });
+    if session.global.dry_run {
+        tell_plan(session, &order::plan(session, Method::POST, &path, &asked).await?);
+    } else {
+        let accept = |asked: &mut RollBackProject| asked.options.accept_loss = true;
+        carry_out(session, (Method::POST, &path), (asked, accept), &name, None).await?;
+    }
+    session.say_done(&format!("project {name} has returned"))
 }
 
 /// Formats the plan for people.
@@ -141,72 +207,4 @@ fn shown(plan: &Plan) -> String {
         row("service", &service.name, format!("{machines} of {}{}", service.machine.image, ports.collect::<String>()));
     }
     output::table(&["kind", "name", "what"], &rows)
-}
-
-/// Creates the missing networks.
-async fn networks(session: &mut Session, project: &Project, plan: &Plan) -> Result<()> {
-    let path = session.tenant_path("networks");
-    let query = format!("limit={}", smartnode_api::limits::API_LIST_MAX);
-    let present = list_all::<Network>(session, &path, &query).await?.items;
-    let missing = |network: &&plan::Network| !present.iter().any(|present| present.name == network.name);
-    let missing: Vec<&plan::Network> = plan.networks.iter().filter(missing).collect();
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let nodes = match list_all::<Node>(session, "/v1/nodes", &query).await {
-        Ok(nodes) => nodes.items,
-        // Tenants do not learn which nodes there are; networks seldom have their addresses.
-        Err(error) if error.exit == Exit::Denied => Vec::new(),
-        Err(error) => return Err(error),
-    };
-    let hosts: Vec<IpAddr> =
-        nodes.iter().filter_map(|node| node.address.parse::<SocketAddr>().ok()).map(|address| address.ip()).collect();
-    let mut taken: Vec<Subnet> =
-        present.iter().flat_map(|network| &network.subnets).filter_map(|subnet| subnet.parse().ok()).collect();
-    for network in missing {
-        let keys = ["networks", network.name.as_str(), "ipam", "config"];
-        if network.external {
-            let error = CliError::new(Exit::NotFound, format!("there is no network {}", network.name))
-                .hint(format!("smartnode network create {}", network.name));
-            return Err(located(project, &keys, "", error));
-        }
-        let subnets = if network.subnets.is_empty() {
-            let free = subnets(network, &taken, &hosts);
-            taken.extend(free.iter().cloned());
-            free.iter().map(ToString::to_string).collect()
-        } else {
-            network.subnets.clone()
-        };
-        let firewall = if network.internal { closed(&subnets) } else { vec![] };
-        let body = CreateNetwork { name: network.name.clone(), subnets, mtu: network.mtu, firewall };
-        let made = session.write_only(Method::POST, &path, &body).await;
-        made.map_err(|error| match network.subnets.first() {
-            Some(subnet) => {
-                let hint = "take another one, or take subnet out of the file: the network then gets a free one";
-                located(project, &keys, subnet, error.hint(hint))
-            }
-            None => located(project, &keys, "", error),
-        })?;
-        session.say(&format!("network {} is made", network.name));
-    }
-    Ok(())
-}
-
-/// Sets the values of secrets, and pins services to these versions: a new value then changes the services that use it.
-async fn secrets(session: &mut Session, project: &Project, plan: &mut Plan) -> Result<()> {
-    let mut exact = BTreeMap::new();
-    for planned in &plan.secrets {
-        let there = match planned.external {
-            true => secret::present(session, &planned.name).await,
-            false => secret::set(session, &planned.name, &SetSecret::of(planned.content.clone())).await,
-        };
-        let there = there.map_err(|error| located(project, &["secrets", &planned.name], "", error))?;
-        exact.insert(planned.name.clone(), format!("{}@{}", planned.name, there.version));
-    }
-    for used in plan.services.iter_mut().flat_map(|service| service.machine.secrets.values_mut()) {
-        if let Some(exact) = exact.get(used.as_str()) {
-            used.clone_from(exact);
-        }
-    }
-    Ok(())
 }

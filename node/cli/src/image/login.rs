@@ -46,6 +46,11 @@ pub fn of(session: &Session, reference: &Reference) -> RegistryLogin {
     }
 }
 
+/// The same for the name of an image; none if the user has no login for it.
+pub fn for_image(session: &Session, text: &str) -> Option<RegistryLogin> {
+    Some(of(session, &text.parse().ok()?)).filter(|login| !login.is_empty())
+}
+
 /// An arbitrary image of a registry. It gives the registry's address and the name of its login.
 fn any_of(registry: &str) -> Result<Reference> {
     let registry = registry.trim_end_matches('/').trim_end_matches("/v1").trim_end_matches("/v2");

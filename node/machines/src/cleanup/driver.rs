@@ -122,7 +122,9 @@ async fn images(cluster: &Cluster, hosting: &Hosting) {
 /// The images that must stay. None when this node's machines cannot be listed: they may use any image.
 async fn needed_images(cluster: &Cluster, hosting: &Hosting) -> Option<BTreeSet<Digest>> {
     let observed = hosting.runtime.list().await.ok()?;
-    let mut needed: BTreeSet<Digest> = observed.into_iter().filter_map(|machine| machine.image).collect();
+    let mut needed: BTreeSet<Digest> =
+        observed.into_iter().flat_map(|machine| [machine.image, machine.engine]).flatten().collect();
+    needed.extend(hosting.engine.digest());
     needed.extend(cluster.ledger.read(named_by));
     Some(needed)
 }

@@ -79,8 +79,24 @@ pub async fn find(
     let ask = OperationAskV1 { id, cancel };
     let is_its = |node: &&NodeId| node.0[..NODE_BYTES] == id.0[..NODE_BYTES];
     let owner = cluster.ledger.read(|state| state.nodes.keys().find(is_its).copied());
-    let Some(owner) = owner.filter(|owner| *owner != cluster.me) else { return here(operations, ask) };
-    let answer = cluster.call(owner, OPERATION, wire::encode(&ask), CALL_TIMEOUT).await?;
+    at(cluster, operations, owner.unwrap_or(cluster.me), ask, CALL_TIMEOUT).await
+}
+
+/// Asks one node about an operation.
+///
+/// # Errors
+/// As [`find`].
+pub async fn at(
+    cluster: &Cluster,
+    operations: &Operations,
+    owner: NodeId,
+    ask: OperationAskV1,
+    patience: std::time::Duration,
+) -> Result<OperationView, Refusal> {
+    if owner == cluster.me {
+        return here(operations, ask);
+    }
+    let answer = cluster.call(owner, OPERATION, wire::encode(&ask), patience).await?;
     let OperationAnswerV1 { json } = asks::read(&answer)?;
     let told = serde_json::from_slice::<Operation>(&json).ok().and_then(Operation::into_view);
     let told = told.map(|view| OperationView { error: view.error.map(|refusal| cluster.named(refusal)), ..view });

@@ -589,7 +589,8 @@ async fn prepare(context: &Context, record: &MachineRecord, epoch: u64) -> Resul
 pub(crate) async fn launch_of(context: &Context, record: &MachineRecord, epoch: u64) -> Result<Launch, Refusal> {
     let image = context.hosting.image(record.image, &context.cluster).await?;
     let resources = limits(&record.spec, context.hosting.offered).resources;
-    let spec = MachineSpec { resources, ..record.spec.clone() };
+    let mut spec = MachineSpec { resources, ..record.spec.clone() };
+    context.hosting.engine.give(&*context.hosting.images, &mut spec.options).await?;
     Ok(Launch {
         id: record.id,
         epoch,

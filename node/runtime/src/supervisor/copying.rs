@@ -122,7 +122,8 @@ fn mount(launch: &LaunchRecord) -> io::Result<OwnedFd> {
             std::fs::write(format!("/proc/{owner}/{map}"), format!("0 {base} {UIDS_PER_MACHINE}"))?;
         }
         let users = rootfs::user_namespace(owner)?;
-        rootfs::mount_overlay(&CString::new(launch.rootfs.as_bytes())?, &users, base, ".")?;
+        let engine = launch.spec.options.engine_image.as_ref();
+        rootfs::mount_overlay(&CString::new(launch.rootfs.as_bytes())?, engine, &users, base, ".")?;
         let root = OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY).open(MERGED)?;
         setns(&users, CloneFlags::CLONE_NEWUSER)?;
         init::become_root()?;

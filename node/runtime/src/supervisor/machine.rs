@@ -140,7 +140,7 @@ impl Machine {
         let namespaces = KeptNamespaces::of(self.pid)?;
         let image = CString::new(launch.rootfs.as_bytes())?;
         let disk = rootfs::volumes::mount_disk(&launch.spec.options, base)?;
-        rootfs::mount_overlay(&image, &namespaces.user, base, disk)?;
+        rootfs::mount_overlay(&image, launch.spec.options.engine_image.as_ref(), &namespaces.user, base, disk)?;
         rootfs::make_devices(&launch.spec.options.devices)?;
         rootfs::volumes::mount(&launch.spec.options, &namespaces.user)?;
         *kept = Some(namespaces);

@@ -65,7 +65,7 @@ fn mount(place: &Path) -> io::Result<()> {
         for map in ["uid_map", "gid_map"] {
             fs::write(format!("/proc/{owner}/{map}"), format!("0 {UID_BASE_FIRST} {UIDS_PER_MACHINE}"))?;
         }
-        rootfs::mount_overlay(c"image", &rootfs::user_namespace(owner)?, UID_BASE_FIRST, ".")?;
+        rootfs::mount_overlay(c"image", None, &rootfs::user_namespace(owner)?, UID_BASE_FIRST, ".")?;
         // A file of the machine's root, as the first thing that it writes.
         fs::write("merged/file", "")
     };

@@ -5,7 +5,6 @@
 //! and the images of other nodes (gossip knows these). Nothing here mounts anything or changes an unpacked image: machines
 //! write to layers of their own.
 
-pub mod carry;
 pub mod config;
 mod content;
 pub mod fetch;
@@ -33,7 +32,7 @@ pub use fetch::{Dial, FetchError, Fetcher, Pipe, Progress};
 pub use holders::PeerError;
 pub use image::{Image, ImageError};
 pub use manifest::{ImageManifest, ManifestError};
-pub use pack::{Pack, PackError, Packed, from_host};
+pub use pack::{Given, Pack, PackError, Packed, from_host};
 pub use serve::Server;
 pub use session::Session;
 pub(crate) use store::FILE_BYTES;

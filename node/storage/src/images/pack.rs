@@ -82,6 +82,10 @@ pub enum PackError {
 pub struct Pack {
     /// Absolute paths of programs, files and directories.
     pub paths: Vec<PathBuf>,
+    /// Names of libraries to pack, too, as far as this host has them.
+    pub libraries: Vec<String>,
+    /// Files that are not this host's.
+    pub given: Vec<Given>,
     /// Program and arguments for machines that set none; empty means the first path, if it is a program.
     pub command: Vec<String>,
     /// Environment of machines.
@@ -90,6 +94,17 @@ pub struct Pack {
     pub keep_out: Vec<PathBuf>,
     /// Report the result without writing anything.
     pub rehearse: bool,
+}
+
+/// A file of an image whose content a client has sent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Given {
+    /// Its absolute path in the image.
+    pub path: String,
+    /// Its mode.
+    pub mode: u32,
+    /// Files of this host with its content, one after the other.
+    pub parts: Vec<PathBuf>,
 }
 
 /// A packed image.
@@ -118,7 +133,7 @@ pub fn from_host(store: &Store, pack: &Pack) -> Result<Packed, PackError> {
 /// # Errors
 /// See [`PackError`].
 pub fn from_root(store: &Store, root: &Path, pack: &Pack) -> Result<Packed, PackError> {
-    if pack.paths.is_empty() || pack.paths.len() > IMAGE_PATHS_MAX {
+    if (pack.paths.is_empty() && pack.given.is_empty()) || pack.paths.len() > IMAGE_PATHS_MAX {
         return Err(PackError::Path { path: String::new(), reason: "name 1 to 256 paths" });
     }
     let mut packer = Packer::new(store, root, pack)?;
@@ -134,6 +149,8 @@ pub fn from_root(store: &Store, root: &Path, pack: &Pack) -> Result<Packed, Pack
             command.push(asked.to_owned());
         }
     }
+    packer.add_libraries(&pack.libraries)?;
+    pack.given.iter().try_for_each(|given| packer.add_given(given))?;
     packer.add_standard()?;
     let manifest = ImageManifest {
         entries: packer.entries.into_values().collect(),
@@ -390,6 +407,33 @@ impl<'a> Packer<'a> {
 
     /// Opens a path that was a file a moment ago. A process that may write to its directory may have replaced it by a link
     /// or a pipe since.
+    fn add_libraries(&mut self, names: &[String]) -> Result<(), PackError> {
+        let found = names.iter().filter_map(|name| self.libraries.get(name)).flatten();
+        self.pending.extend(found.map(|path| (path.clone(), false)));
+        self.settle()
+    }
+
+    fn add_given(&mut self, Given { path, mode, parts }: &Given) -> Result<(), PackError> {
+        let path = path.trim_start_matches('/');
+        for (at, _) in path.match_indices('/') {
+            self.insert(&path[..at], ImageKindV1::Dir, 0o755)?;
+        }
+        let (mut size, mut chunks, mut waiting) = (0, Vec::new(), Vec::new());
+        for part in parts {
+            File::open(part).and_then(|mut file| file.read_to_end(&mut waiting)).map_err(failed(path))?;
+            while waiting.len() >= CHUNK_BYTES {
+                chunks.push(self.session.put(waiting.drain(..CHUNK_BYTES).as_slice())?);
+                size += CHUNK_BYTES as u64;
+            }
+        }
+        if !waiting.is_empty() {
+            chunks.push(self.session.put(&waiting)?);
+            size += waiting.len() as u64;
+        }
+        self.size_bytes += size;
+        self.insert(path, ImageKindV1::File { size, chunks }, *mode)
+    }
+
     fn open(&self, path: &str) -> Result<File, PackError> {
         let mut options = File::options();
         options.read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);

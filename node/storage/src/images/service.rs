@@ -26,7 +26,7 @@ use super::flights::Flights;
 use super::image::{Image, OriginV1};
 use super::limits::TAKEN_AT_ONCE;
 use super::unneeded::Unneeded;
-use super::{Pack, PackError, Packed, Server, Store, StoreError, from_host};
+use super::{Given, Pack, PackError, Packed, Server, Store, StoreError, from_host};
 use crate::oci::archive::import;
 use crate::oci::export::export;
 use crate::oci::layer::LayerReadError;
@@ -109,6 +109,13 @@ pub trait Images: Send + Sync + Debug {
     /// # Errors
     /// When a path is missing, unreadable, too large, or leads to a node's data.
     async fn pack(&self, paths: Vec<String>, rehearse: bool) -> Result<Packed, Refusal>;
+    /// Packs files that a client has sent; `with_program` adds this program and all that apps need of a host.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    async fn pack_given(&self, _given: Vec<Given>, _with_program: bool) -> Result<Packed, Refusal> {
+        Err(self.unable())
+    }
     /// Pulls an image from its registry for a tenant; parts that are here are not fetched again.
     ///
     /// # Errors
@@ -289,6 +296,19 @@ impl ImageStore {
         self.details(digest, image).await
     }
 
+    async fn packed(&self, pack: Pack) -> Result<Packed, Refusal> {
+        let (store, rehearse) = (self.store.clone(), pack.rehearse);
+        // The store lies within the node's data directory.
+        let pack = Pack { keep_out: store.root().parent().map(Path::to_owned).into_iter().collect(), ..pack };
+        let packed = blocking(move || from_host(&store, &pack)).await;
+        let packed = packed.map_err(|error| Refusal::internal(error.to_string()))?;
+        let packed = packed.inspect_err(|_| self.left_over()).map_err(not_packed)?;
+        if !rehearse {
+            self.still_here(&packed.digest)?;
+        }
+        Ok(packed)
+    }
+
     /// Keeps a new image long enough for the caller to name it.
     fn still_here(&self, digest: &Digest) -> Result<(), Refusal> {
         self.known().want(digest);
@@ -298,6 +318,18 @@ impl ImageStore {
             false => Err(Refusal::internal("the image was removed while it was made").hint("run the command again")),
         }
     }
+}
+
+/// This program with what apps need: certificate authorities, and the libraries of other JavaScript engines.
+fn own_program() -> Result<Pack, Refusal> {
+    const AUTHORITIES: [&str; 2] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+    const LIBRARIES: [&str; 4] = ["libdl.so.2", "libm.so.6", "libpthread.so.0", "librt.so.1"];
+    let program = std::env::current_exe().map_err(|error| Refusal::internal(format!("this program: {error}")))?;
+    // The kernel marks a program whose file an upgrade has replaced.
+    let program = PathBuf::from(program.to_string_lossy().trim_end_matches(" (deleted)"));
+    let authorities = AUTHORITIES.map(PathBuf::from).into_iter().filter(|path| path.exists());
+    let paths = std::iter::once(program).chain(authorities).collect();
+    Ok(Pack { paths, libraries: LIBRARIES.map(str::to_owned).into(), ..Pack::default() })
 }
 
 /// An image that is being made. The caller may give up at any time, which drops this.
@@ -442,18 +474,12 @@ impl Images for ImageStore {
     }
 
     async fn pack(&self, paths: Vec<String>, rehearse: bool) -> Result<Packed, Refusal> {
-        let store = self.store.clone();
-        // The store lies within the node's data directory.
-        let keep_out = store.root().parent().map(Path::to_owned).into_iter().collect();
-        let paths = paths.into_iter().map(PathBuf::from).collect();
-        let pack = Pack { paths, keep_out, rehearse, ..Pack::default() };
-        let packed = blocking(move || from_host(&store, &pack)).await;
-        let packed = packed.map_err(|error| Refusal::internal(error.to_string()))?;
-        let packed = packed.inspect_err(|_| self.left_over()).map_err(not_packed)?;
-        if !rehearse {
-            self.still_here(&packed.digest)?;
-        }
-        Ok(packed)
+        self.packed(Pack { paths: paths.into_iter().map(PathBuf::from).collect(), rehearse, ..Pack::default() }).await
+    }
+
+    async fn pack_given(&self, given: Vec<Given>, with_program: bool) -> Result<Packed, Refusal> {
+        let own = if with_program { own_program()? } else { Pack::default() };
+        self.packed(Pack { given, ..own }).await
     }
 
     async fn pull(&self, whose: &Name, ask: Pull, tell: Tell) -> Result<ImageDetails, Refusal> {

@@ -15,7 +15,7 @@ use smartnode_kv::{PushV1, name_of};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::{RestoreArgs, path, path_of};
-use crate::app::service::existing;
+use crate::app::view::existing;
 use crate::lists::list_all;
 use crate::output;
 use crate::progress::Progress;

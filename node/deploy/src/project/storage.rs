@@ -4,49 +4,30 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use axum::http::Method;
 use fabric::human;
 use fabric::model::{VolumeMount, volume_size};
-use serde::Deserialize;
-use smartnode_api::client::segment;
-use smartnode_api::limits::API_LIST_MAX;
-use smartnode_api::types::{Answer, CreateVolume, Image, InspectedImage, UpdateVolume, Volume};
-use smartnode_compose::Project;
+use smartnode_api::backend::Result;
+use smartnode_api::direct::Method;
+use smartnode_api::failure::Failure;
+use smartnode_api::types::{CreateVolume, PlannedAction, PlannedChange, UpdateVolume, Volume};
 use smartnode_compose::plan::names::{own_volume, sum};
 use smartnode_compose::plan::{self, Plan, Service, Wanted};
-use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::disk::Disk;
-use super::folders::Note;
-use super::project::{located, wrong};
+use super::images::Images;
 use super::steps::{Present, change, wanted};
-use crate::lists::list_all;
-use crate::session::Session;
-
-/// The feature level from which machines of services have volumes of their own.
-const OWN_LEVEL: u32 = 4;
+use super::wishes::located;
+use crate::{Job, LEVEL};
 
 /// The volumes of the tenant, by name.
 pub type Volumes = BTreeMap<String, Volume>;
 
 /// Lists the volumes of the tenant.
-///
-/// # Errors
-/// Errors of the API.
-pub async fn volumes(session: &mut Session) -> Result<Volumes> {
-    let path = session.tenant_path("volumes");
-    let all = list_all::<Volume>(session, &path, &format!("limit={API_LIST_MAX}")).await?.items;
-    Ok(all.into_iter().map(|volume| (volume.name.clone(), volume)).collect())
-}
-
-/// The part of a node's status that is needed here.
-#[derive(Deserialize)]
-struct Level {
-    feature_level: u32,
+pub async fn volumes(job: &Job<'_>) -> Result<Volumes> {
+    Ok(job.list::<Volume>("volumes", None).await?.into_iter().map(|volume| (volume.name.clone(), volume)).collect())
 }
 
 /// The name of the volume in a mount.
-fn name_of(mount: &str) -> &str {
+pub fn name_of(mount: &str) -> &str {
     mount.split(':').next().unwrap_or(mount)
 }
 
@@ -140,74 +121,55 @@ fn keep_disks(
     Ok(new.iter().filter_map(|mount| mount.split(':').nth(1)).map(str::to_owned).collect())
 }
 
-/// Adapts the volumes in a plan to what the cluster has. Nothing is written. `images` are those of the services.
-///
-/// # Errors
-/// When the user does not confirm that data on the disks of machines is lost.
-pub async fn settle(
-    session: &mut Session,
-    project: &Project,
+/// What [`settle`] has found.
+#[derive(Debug, Default)]
+pub struct Settled {
+    /// Data on the disks of machines that their successors will lack, each as `MACHINE:PATH`.
+    pub losses: Vec<String>,
+    /// Remarks for the user.
+    pub notes: Vec<String>,
+}
+
+/// Adapts the volumes in a plan to what the cluster has. `whole` are the volumes of all services of the project.
+pub fn settle(
     plan: &mut Plan,
-    images: &BTreeMap<String, Image>,
+    whole: &[plan::Volume],
+    there: &Volumes,
+    images: &Images,
     before: &[Present],
-) -> Result<Volumes> {
-    let there = volumes(session).await?;
-    let whole = plan::plan(&Disk, project).map_err(wrong)?;
-    for names in keep_former(plan, &whole.volumes, &there) {
-        tell_split(session, &names, &there);
-    }
+    level: u32,
+) -> Result<Settled> {
+    let split = keep_former(plan, whole, there).into_iter().map(|names| {
+        format!(
+            "{} have copies of one folder, since services shared none before version 0.4: to share one, take the services \
+             down, delete the other volumes, and repeat up",
+            names.join(" and ")
+        )
+    });
+    let mut settled = Settled { notes: split.collect(), losses: vec![] };
+    let present = |service: &Service| before.iter().find(|present| present.name == service.name);
     for service in &mut plan.services {
-        let present = before.iter().find(|present| present.name == service.name);
-        let path = session.tenant_path(&format!("images/{}", segment(&images[&service.key].name)));
-        let declared = match session.client.get::<Answer<InspectedImage>>(&path).await {
-            Ok(image) => image.item.config.volumes,
-            Err(failure) => {
-                let Some(present) = present else { return Err(failure.into()) };
-                // The volumes that the service has must stay.
-                let own = mounts_of(present).into_iter().filter(|mount| is_own(mount));
+        let declared = match images.get(&service.key).and_then(|image| image.config.as_ref()) {
+            Some(config) => config.volumes.clone(),
+            // The volumes that the service has must stay.
+            None => {
+                let own = present(service).into_iter().flat_map(mounts_of).filter(|mount| is_own(mount));
                 own.filter_map(|mount| mount.split(':').nth(1)).map(str::to_owned).collect()
             }
         };
         plan.volumes.extend(add_declared(service, &declared));
     }
-    let has_own = plan.services.iter().any(|service| service.machine.volumes.iter().any(|mount| is_own(mount)));
-    if has_own && session.client.get::<Level>("/v1/status").await?.feature_level < OWN_LEVEL {
-        session.say("volumes without a name are kept over changes once all nodes have been upgraded");
+    if level < LEVEL && plan.services.iter().any(|service| service.machine.volumes.iter().any(|mount| is_own(mount))) {
+        settled.notes.push("volumes without a name are kept over changes once all nodes have been upgraded".into());
         plan.services.iter_mut().for_each(|service| service.machine.volumes.retain(|mount| !is_own(mount)));
     }
-    let mut lost = vec![];
     for service in &mut plan.services {
-        let Some(present) = before.iter().find(|present| present.name == service.name) else { continue };
-        let image = &images[&service.key];
+        let (Some(present), Some(image)) = (present(service), images.get(&service.key)) else { continue };
         let paths = keep_disks(service, present, (&image.name, &image.digest));
-        let paths = paths.map_err(|error| CliError::of(Exit::Failed, &error))?;
-        lost.extend(paths.into_iter().map(|path| format!("{}:{path}", present.machines[0].name)));
+        let paths = paths.map_err(|error| Failure::internal(error.to_string()))?;
+        settled.losses.extend(paths.into_iter().map(|path| format!("{}:{path}", present.machines[0].name)));
     }
-    if !lost.is_empty() {
-        let all = lost.join(", ");
-        session.say(&format!(
-            "{all} is on a machine's disk, and will be in a volume. To take it along, copy it out before (smartnode machine \
-             cp -a {}/. DIR) and back afterwards",
-            lost[0]
-        ));
-        session.confirm(&format!("Replace the machines, and lose what is in {all}"))?;
-    }
-    Ok(there)
-}
-
-/// Says once that a folder is in several volumes.
-fn tell_split(session: &Session, names: &[String], there: &Volumes) {
-    let Some(first) = names.first().and_then(|name| there.get(name)) else { return };
-    let told = format!("{}-split", first.id);
-    if Note::read(&told).is_none() {
-        session.say(&format!(
-            "{} have copies of one folder, since services shared none before version 0.4: to share one, take the services \
-             down, delete the other volumes, and repeat up",
-            names.join(" and ")
-        ));
-        // Without a note, it is said again.
-        let _ = Note::default().write(&told);
-    }
+    Ok(settled)
 }
 
 /// The volumes that a volume of the plan stands for: one for each machine, if they have their own. Those of machines on
@@ -222,60 +184,91 @@ fn names(volume: &plan::Volume, plan: &Plan) -> Vec<String> {
     }
 }
 
-/// Creates the volumes of folders, and gives volumes the size and the copies that the files ask for.
-///
-/// # Errors
-/// Errors of the API, with the place in the files.
-pub async fn shape(session: &mut Session, project: &Project, plan: &Plan, there: &mut Volumes) -> Result<()> {
-    for volume in plan.volumes.iter().filter(|volume| !volume.external) {
-        let is_folder = volume.folder.is_some() || volume.filled_from.is_some();
-        for name in names(volume, plan) {
-            if volume.wanted == Wanted::default() && (!is_folder || there.contains_key(&name)) {
-                continue;
-            }
-            let shaped = shape_one(session, &name, volume.wanted, there.get(&name)).await;
-            let shaped = shaped.map_err(|error| located(project, &["volumes", &volume.name], "", error))?;
-            there.extend(shaped.map(|shaped| (name, shaped)));
-        }
-    }
-    Ok(())
+/// A volume that is created as the files ask for, or changed.
+enum Shape {
+    New(CreateVolume),
+    Other(UpdateVolume),
 }
 
-async fn shape_one(
-    session: &mut Session,
-    name: &str,
-    wanted: Wanted,
-    there: Option<&Volume>,
-) -> Result<Option<Volume>> {
-    let (size, copies) =
-        (wanted.size_bytes.map(volume_size), wanted.copies.and_then(|copies| u32::try_from(copies).ok()));
-    let path = session.tenant_path("volumes");
-    let Some(there) = there else {
-        let new = CreateVolume::named(name);
-        let (size_bytes, copies) = (size.unwrap_or(new.size_bytes), copies.unwrap_or_default());
-        let made = session.write(Method::POST, &path, &CreateVolume { size_bytes, copies, ..new }).await?;
-        return Ok(Some(made));
-    };
-    if there.host_path.is_some() || there.nfs.is_some() {
-        return Ok(None);
+/// What has to be done for volumes to have the size and the copies that the files ask for; also creates those of folders. Each
+/// comes with its name in the plan and in the cluster.
+fn shapes<'a>(plan: &'a Plan, there: &Volumes) -> Vec<(&'a plan::Volume, String, Shape)> {
+    let mut all = vec![];
+    for volume in plan.volumes.iter().filter(|volume| !volume.external) {
+        let is_folder = volume.folder.is_some() || volume.filled_from.is_some();
+        let Wanted { size_bytes, copies } = volume.wanted;
+        let (size, copies) = (size_bytes.map(volume_size), copies.and_then(|copies| u32::try_from(copies).ok()));
+        for name in names(volume, plan) {
+            let shape = match there.get(&name) {
+                None if volume.wanted == Wanted::default() && !is_folder => continue,
+                None => {
+                    let new = CreateVolume::named(&name);
+                    let (size_bytes, copies) = (size.unwrap_or(new.size_bytes), copies.unwrap_or_default());
+                    Shape::New(CreateVolume { size_bytes, copies, ..new })
+                }
+                Some(there) if there.host_path.is_some() || there.nfs.is_some() => continue,
+                Some(there) => Shape::Other(UpdateVolume {
+                    size_bytes: size.filter(|size| *size > there.size_bytes),
+                    copies: copies.filter(|copies| *copies != there.copies_wanted),
+                    every_ms: None,
+                }),
+            };
+            if !matches!(&shape, Shape::Other(update) if *update == UpdateVolume::default()) {
+                all.push((volume, name, shape));
+            }
+        }
     }
-    if let Some(size) = size.filter(|size| *size < there.size_bytes) {
-        let (has, wanted) = (human::bytes(there.size_bytes), human::bytes(size));
-        session.say(&format!("volume {name} keeps its {has}: volumes grow, and do not shrink to {wanted}"));
+    all
+}
+
+/// The changes of volumes, for a plan; adds to `notes` the sizes that cannot be had.
+pub fn planned(plan: &Plan, there: &Volumes, notes: &mut Vec<String>) -> Result<Vec<PlannedChange>> {
+    let changed = shapes(plan, there);
+    let mut changes = vec![];
+    for volume in &plan.volumes {
+        if volume.external && !there.contains_key(&volume.name) {
+            // A machine that mounts a missing volume would create an empty one.
+            let failure = Failure::new(fabric::codes::NOT_FOUND, format!("there is no volume {}", volume.name));
+            let failure = failure.hint(format!("smartnode volume create {}", volume.name));
+            return Err(located(&["volumes", &volume.name], "", failure));
+        }
+        for name in names(volume, plan) {
+            let has = there.get(&name).map(|there| there.size_bytes);
+            if let Some((has, size)) =
+                has.zip(volume.wanted.size_bytes.map(volume_size)).filter(|(has, size)| size < has)
+            {
+                let (has, size) = (human::bytes(has), human::bytes(size));
+                notes.push(format!("volume {name} keeps its {has}: volumes grow, and do not shrink to {size}"));
+            }
+            let action = match has {
+                None => PlannedAction::Create,
+                Some(_) if changed.iter().any(|(_, changed, _)| *changed == name) => PlannedAction::Update,
+                Some(_) => PlannedAction::Keep,
+            };
+            changes.push(PlannedChange::new(action, "volume", name));
+        }
     }
-    let update = UpdateVolume {
-        size_bytes: size.filter(|size| *size > there.size_bytes),
-        copies: copies.filter(|copies| *copies != there.copies_wanted),
-        every_ms: None,
-    };
-    if update == UpdateVolume::default() {
-        return Ok(None);
+    Ok(changes)
+}
+
+/// Creates the volumes of folders, and gives volumes the size and the copies that the files ask for.
+pub async fn shape(job: &Job<'_>, plan: &Plan, there: &mut Volumes) -> Result<()> {
+    for (volume, name, shape) in shapes(plan, there) {
+        let shaped = match &shape {
+            Shape::New(new) => job.send::<Volume>(Method::POST, &job.all("volumes"), new).await,
+            Shape::Other(update) => job.send(Method::PATCH, &job.one("volumes", &name), update).await,
+        };
+        let shaped = shaped.map_err(|failure| located(&["volumes", &volume.name], "", failure))?;
+        if matches!(shape, Shape::Other(_)) {
+            let (size, copies) = (human::bytes(shaped.size_bytes), shaped.copies_wanted);
+            job.say(format!(
+                "volume {name} is to have {size} and {copies} {}",
+                if copies == 1 { "copy" } else { "copies" }
+            ));
+        }
+        there.insert(name, shaped);
     }
-    let changed: Volume = session.write(Method::PATCH, &format!("{path}/{}", segment(name)), &update).await?;
-    let (size, copies) = (human::bytes(changed.size_bytes), changed.copies_wanted);
-    session
-        .say(&format!("volume {name} is to have {size} and {copies} {}", if copies == 1 { "copy" } else { "copies" }));
-    Ok(Some(changed))
+    Ok(())
 }
 
 /// Whether a text stands for a machine in the name of its volume: a number, or the short id of a node.
@@ -306,7 +299,7 @@ mod tests {
 
     use super::*;
 
-    fn planned(text: &str) -> Plan {
+    fn plan_of(text: &str) -> Plan {
         let disk: BTreeMap<String, String> = [("/shop/compose.yaml".to_owned(), text.to_owned())].into();
         let wishes = Wishes { here: "/shop".into(), ..Wishes::default() };
         let project = smartnode_compose::load(&disk, smartnode_compose::find(&disk, wishes).unwrap()).unwrap();
@@ -328,7 +321,7 @@ mod tests {
     fn a_project_of_an_earlier_version_keeps_the_volumes_of_its_folders() {
         let text = "services: {a: {image: x, volumes: ['./data:/data']}, b: {image: x, volumes: ['./data:/srv:ro']}}";
         let kept = |names: &[&str]| {
-            let mut plan = planned(text);
+            let mut plan = plan_of(text);
             let whole = plan.volumes.clone();
             let split = keep_former(&mut plan, &whole, &there(names)).len();
             let mounts: Vec<String> =
@@ -347,7 +340,7 @@ mod tests {
     fn what_an_image_declares_is_a_volume_unless_the_file_has_one_there() {
         let text =
             "services: {db: {image: x, volumes: ['data:/var/lib/db'], tmpfs: [/run], x-size: 1GiB}}\nvolumes: {data: }";
-        let mut plan = planned(text);
+        let mut plan = plan_of(text);
         let declared = ["/var/lib/db/data", "/var/lib", "/run", "/logs/", "/proc/x", "/", "/a/../b"].map(str::to_owned);
         let added = add_declared(&mut plan.services[0], &declared);
         let mounts = &plan.services[0].machine.volumes;
@@ -359,7 +352,7 @@ mod tests {
 
     #[test]
     fn data_on_the_disk_of_a_machine_is_not_lost_without_a_word() {
-        let service = |text: &str| planned(text).services.remove(0);
+        let service = |text: &str| plan_of(text).services.remove(0);
         let old = service("services: {db: {image: x}}");
         let machine = json!({ "name": "shop-db-1", "state": "running", "ready": true, "template": 1 });
         let present = json!({

@@ -1,14 +1,13 @@
-//! Decisions of `up`: the subnets of new networks, the changes of services, and the order of their start. Pure.
+//! Decisions of `up`: the changes of services, and the order of their start. Pure.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use fabric::model::{SERVICE_LABEL, Subnet};
+use fabric::model::SERVICE_LABEL;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use smartnode_api::types::{Health, MachineState, Rollout, RolloutState, ServiceMachine};
+use smartnode_api::types::{Health, MachineState, Rollout, RolloutState, ServiceMachine, difference};
 use smartnode_compose::plan::names::sum;
-use smartnode_compose::plan::{Network, Plan, Service, Until, Waits};
+use smartnode_compose::plan::{Plan, Service, Until, Waits};
 
 /// The label of machines with a checksum of what the file says of them.
 pub const MARK: &str = "compose";
@@ -91,16 +90,6 @@ pub fn change(present: &Value, wanted: &Wanted) -> Option<Value> {
     (!changed.is_empty()).then_some(Value::Object(changed))
 }
 
-/// A JSON merge patch (RFC 7386) from `old` to `new`: null removes a field.
-fn difference(old: &Value, new: &Value) -> Value {
-    let (Value::Object(old), Value::Object(new)) = (old, new) else { return new.clone() };
-    let gone = old.keys().filter(|field| !new.contains_key(*field)).map(|field| (field.clone(), Value::Null));
-    let changed = new.iter().filter(|(field, value)| old.get(*field) != Some(*value));
-    let changed =
-        changed.map(|(field, value)| (field.clone(), difference(old.get(field).unwrap_or(&Value::Null), value)));
-    Value::Object(gone.chain(changed).collect::<Map<_, _>>())
-}
-
 /// Whether a service has reached the state that others wait for. `before` is the state of its update when this `up`
 /// began.
 ///
@@ -131,13 +120,13 @@ pub fn is_reached(service: &Present, before: Option<&Rollout>, until: Until) -> 
             }
             _ => Ok(new.iter().filter(|machine| machine.ready).count() >= service.wanted as usize),
         },
-        Until::Completed => match new.iter().find(|machine| has_ended(machine) && !machine.ready) {
-            Some(failed) => {
-                let why = failed.reason.as_deref().unwrap_or("its program has failed");
-                Err(format!("{}: {why}", failed.name))
+        // Until the ledger has its exit code, a machine that has ended is not ready, and has no reason for that.
+        Until::Completed => {
+            match new.iter().find_map(|it| Some((&it.name, it.reason.as_ref().filter(|_| has_ended(it))?))) {
+                Some((failed, why)) => Err(format!("{failed}: {why}")),
+                None => Ok(!new.is_empty() && new.iter().all(|machine| has_ended(machine) && machine.ready)),
             }
-            None => Ok(!new.is_empty() && new.iter().all(has_ended)),
-        },
+        }
     }
 }
 
@@ -188,28 +177,6 @@ pub fn hand_over(plan: &mut Plan, published: &[(String, u16)], ended: &BTreeSet<
         }
     }
     if plan.reorder(&behind) { freed } else { BTreeSet::new() }
-}
-
-/// Private subnets for a network that names none. They overlap neither with `taken` nor with the address of a host.
-pub fn subnets(network: &Network, taken: &[Subnet], hosts: &[IpAddr]) -> Vec<Subnet> {
-    // The search starts at a number derived from the name, so that networks that are created at the same time rarely
-    // collide.
-    let first = (sum(&network.name) % 4096) as u16;
-    let is_free = |subnet: &Subnet| {
-        !taken.iter().any(|other| other.overlaps(subnet)) && !hosts.iter().any(|host| subnet.contains(*host))
-    };
-    let numbers = || (0..4096).map(move |step| (first + step) % 4096);
-    // 10.88.0.0 to 10.103.255.255, which few programs use by default.
-    let v4 = |number: u16| {
-        let [high, low] = number.to_be_bytes();
-        Subnet::new(IpAddr::V4(Ipv4Addr::new(10, 88 + high, low, 0)), 24).ok()
-    };
-    let v6 = |number: u16| Subnet::new(IpAddr::V6(Ipv6Addr::new(0xfd5a, 0x6d61, 0x7274, number, 0, 0, 0, 0)), 64).ok();
-    let mut found: Vec<Subnet> = numbers().filter_map(v4).find(is_free).into_iter().collect();
-    if network.ipv6 {
-        found.extend(numbers().filter_map(v6).find(is_free));
-    }
-    found
 }
 
 #[cfg(test)]
@@ -315,7 +282,10 @@ mod tests {
         assert_eq!(reached(&[(Running, true), (Running, false)], Until::Healthy), Ok(false));
         assert_eq!(reached(&[(Running, true)], Until::Completed), Ok(false));
         assert_eq!(reached(&[(Exited, true)], Until::Completed), Ok(true));
-        assert!(reached(&[(Exited, false)], Until::Completed).unwrap_err().starts_with("shop-db-1: "));
+        assert_eq!(reached(&[(Exited, false)], Until::Completed), Ok(false), "its exit code is on its way");
+        let mut failed = present(&[(Exited, false)]);
+        failed.machines[0].reason = Some("it ended with 3".into());
+        assert_eq!(is_reached(&failed, None, Until::Completed), Err("shop-db-1: it ended with 3".into()));
     }
 
     #[test]
@@ -377,23 +347,5 @@ mod tests {
         assert_eq!(hand_over(&mut plan, &published, &ended), BTreeSet::from([80, 82]));
         let swapped = [("shop-c", 80), ("shop-a", 81)].map(named);
         assert_eq!(hand_over(&mut plan, &swapped, &ended), BTreeSet::new(), "each would wait for the other");
-    }
-
-    #[test]
-    fn a_network_gets_a_subnet_that_nobody_has() {
-        let network = Network {
-            name: "shop-default".into(),
-            external: false,
-            subnets: vec![],
-            ipv6: true,
-            mtu: None,
-            internal: false,
-        };
-        let first = subnets(&network, &[], &[]);
-        assert_eq!((first.len(), first[0].prefix(), first[1].prefix()), (2, 24, 64));
-        let next = subnets(&network, &first[..1], &[]);
-        assert!(next[0] != first[0] && next[1] == first[1]);
-        let host = first[0].nth(7).unwrap();
-        assert_ne!(subnets(&network, &[], &[host])[0], first[0]);
     }
 }

@@ -1,0 +1,127 @@
+//! A project on its way to a node: resolved, with the files and variables that its plan reads, and no others.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use crate::files::{Files, Found};
+use crate::load::{Project, Sources, load};
+use crate::plan::plan;
+use crate::problem::Result;
+use crate::variables::Variables;
+
+/// Content of a file.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Content {
+    /// Its bytes.
+    pub bytes: Vec<u8>,
+    /// It is executable.
+    pub is_program: bool,
+}
+
+/// Files and folders of a host that is elsewhere, by absolute paths.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Parcel {
+    /// Files.
+    pub files: BTreeMap<String, Content>,
+    /// Folders, beside those in which the files are.
+    pub folders: BTreeSet<String>,
+}
+
+impl Files for Parcel {
+    fn find(&self, path: &str) -> Option<Found> {
+        if self.files.contains_key(path) {
+            return Some(Found::File);
+        }
+        (self.folders.contains(path) || self.below(path).next().is_some()).then_some(Found::Folder)
+    }
+
+    fn read(&self, path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
+        let bytes = &self.files.get(path).ok_or(io::ErrorKind::NotFound)?.bytes;
+        Ok(bytes[..bytes.len().min(bytes_max + 1)].to_vec())
+    }
+
+    fn is_program(&self, path: &str) -> bool {
+        self.files.get(path).is_some_and(|content| content.is_program)
+    }
+}
+
+/// A disk that notes what is read of it.
+struct Watched<'a> {
+    disk: &'a dyn Files,
+    seen: RefCell<Parcel>,
+}
+
+impl Files for Watched<'_> {
+    fn find(&self, path: &str) -> Option<Found> {
+        let found = self.disk.find(path);
+        self.seen.borrow_mut().folders.extend((found == Some(Found::Folder)).then(|| path.to_owned()));
+        found
+    }
+
+    fn read(&self, path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
+        let bytes = self.disk.read(path, bytes_max)?;
+        let content = Content { bytes: bytes.clone(), is_program: self.disk.is_program(path) };
+        self.seen.borrow_mut().files.insert(path.to_owned(), content);
+        Ok(bytes)
+    }
+
+    fn is_program(&self, path: &str) -> bool {
+        self.disk.is_program(path)
+    }
+}
+
+impl Parcel {
+    /// What the plan of a project reads of a disk.
+    ///
+    /// # Errors
+    /// Those of the plan.
+    pub fn of(disk: &dyn Files, project: &Project) -> Result<Self> {
+        let watched = Watched { disk, seen: RefCell::default() };
+        plan(&watched, project)?;
+        Ok(watched.seen.into_inner())
+    }
+
+    /// The files in a folder, each with its path from there.
+    pub fn below<'a>(&'a self, folder: &str) -> impl Iterator<Item = (&'a str, &'a Content)> + use<'a> {
+        let folder = format!("{}/", folder.trim_end_matches('/'));
+        let following = self.files.range(folder.clone()..);
+        following.map_while(move |(path, content)| Some((path.strip_prefix(&folder)?, content)))
+    }
+
+    /// Loads a project from the text of a resolved file, whose paths begin at `folder`. All its services are part of it,
+    /// whatever profiles they have.
+    ///
+    /// # Errors
+    /// The first mistake in the text.
+    pub fn load(&self, text: &str, (name, folder): (&str, &str), variables: &Variables) -> Result<Project> {
+        let path = crate::files::join(folder, "compose.yaml");
+        let mut disk = self.clone();
+        disk.files.insert(path.clone(), Content { bytes: text.into(), is_program: false });
+        let sources = Sources {
+            files: vec![path],
+            folder: folder.to_owned(),
+            name: Some(name.to_owned()),
+            profiles: vec!["*".to_owned()],
+            services: vec![],
+            variables: variables.clone(),
+        };
+        load(&disk, sources)
+    }
+}
+
+impl Project {
+    /// The files and the variables from which things of a kind get their contents: `secrets` or `configs`.
+    pub fn sources_of(&self, kind: &str) -> (BTreeSet<String>, BTreeSet<String>) {
+        let named = |key: &str| {
+            self.root.entries(kind).filter_map(|(_, declared)| declared.text_of(key)).map(str::to_owned).collect()
+        };
+        (named("file"), named("environment"))
+    }
+
+    /// The variables that its plan reads.
+    pub fn planned_variables(&self) -> Variables {
+        let names = ["secrets", "configs"].into_iter().flat_map(|kind| self.sources_of(kind).1);
+        names.filter_map(|name| Some((name.clone(), self.variables.get(&name)?.clone()))).collect()
+    }
+}

@@ -1,0 +1,53 @@
+//! The API for work that a node does in the name of a caller. Its requests pass the same rights, checks and redaction as those
+//! of a client, without a connection.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::http::Request;
+use tower::ServiceExt;
+
+use super::backend::{Backend, Caller, Result};
+use super::extract::IDEMPOTENCY_KEY;
+use super::failure::Failure;
+use super::gate::redacted;
+use super::handlers::Shared;
+use super::types::Problem;
+use crate::limits::CLIENT_ANSWER_BYTES_MAX;
+
+pub use axum::http::Method;
+
+/// A client of a node within that node.
+pub struct Direct {
+    router: Router,
+    backend: Arc<dyn Backend>,
+    caller: Caller,
+}
+
+impl Direct {
+    /// For this caller.
+    pub fn new(backend: Arc<dyn Backend>, caller: Caller) -> Self {
+        Direct { router: super::router::router(Shared::new(backend.clone(), Arc::default())), backend, caller }
+    }
+
+    /// The body of the answer to a request with a body of JSON. `key` is its idempotency key.
+    ///
+    /// # Errors
+    /// The problem that a client would get.
+    pub async fn ask(&self, method: Method, path: &str, body: Bytes, key: Option<&str>) -> Result<Bytes> {
+        let request = Request::builder().method(method).uri(path).extension(self.caller.clone());
+        let request = key.iter().fold(request, |request, key| request.header(IDEMPOTENCY_KEY, *key));
+        let request =
+            request.body(Body::from(body)).map_err(|error| Failure::invalid("path", path, error.to_string()))?;
+        let Ok(response) = self.router.clone().oneshot(request).await;
+        let (head, body) = redacted(&*self.backend, &self.caller, response).await.into_parts();
+        let body = axum::body::to_bytes(body, CLIENT_ANSWER_BYTES_MAX).await;
+        let body = body.map_err(|error| Failure::internal(format!("the answer to {path}: {error}")))?;
+        if head.status.is_success() {
+            return Ok(body);
+        }
+        let problem = serde_json::from_slice::<Problem>(&body);
+        Err(problem.map_or_else(|_| Failure::internal(format!("{path} answered {}", head.status)), Failure::from))
+    }
+}

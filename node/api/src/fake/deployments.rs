@@ -1,0 +1,66 @@
+//! Projects and apps of the node in memory: it has none, and every change is done at once.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fabric::ids::Digest;
+use fabric::model::Name;
+
+use super::Fake;
+use crate::backend::*;
+use crate::failure::Failure;
+use crate::types::{App, AppChange, DeploymentPlan, Project, ProjectChange};
+
+fn none<T>() -> Result<Page<T>> {
+    Ok(Page { items: Vec::new(), more: false, staleness_ms: 0, unreachable: Vec::new(), partial: false })
+}
+
+fn done(write: &Write, name: &str) -> Result<Deploying> {
+    let done = OperationView { state: OperationState::Done, ..Fake::operation_view("up", name) };
+    Ok(if write.dry_run { Deploying::Planned(DeploymentPlan::default()) } else { Deploying::Begun(Box::new(done)) })
+}
+
+#[async_trait]
+impl DeploymentBackend for Fake {
+    async fn list_projects(&self, _: &Read, _: &Name, _: &Query) -> Result<Page<Project>> {
+        none()
+    }
+
+    async fn project(&self, _: &Read, _: &Name, name: &str) -> Result<One<Project>> {
+        Err(Failure::not_found("project", name))
+    }
+
+    async fn change_project(
+        &self,
+        write: &Write,
+        named: (&Name, &str),
+        _: ProjectChange,
+        _: Duration,
+    ) -> Result<Deploying> {
+        done(write, named.1)
+    }
+
+    async fn list_apps(&self, _: &Read, _: &Name, _: &Query) -> Result<Page<App>> {
+        none()
+    }
+
+    async fn app(&self, _: &Read, _: &Name, name: &Name) -> Result<One<App>> {
+        Err(Failure::not_found("app", name))
+    }
+
+    async fn change_app(&self, write: &Write, named: (&Name, &Name), _: AppChange, _: Duration) -> Result<Deploying> {
+        done(write, named.1.as_str())
+    }
+
+    async fn missing_chunks(&self, _: &Name, chunks: Vec<Digest>) -> Result<Vec<Digest>> {
+        Ok(chunks)
+    }
+
+    async fn put_chunk(&self, _: &Name, content: Vec<u8>) -> Result<Digest> {
+        Ok(Digest::of(&content))
+    }
+
+    fn joined_chunks(&self, _: &Name, _: Vec<Digest>) -> Archive {
+        Box::new(tokio::io::empty())
+    }
+}

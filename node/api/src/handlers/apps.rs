@@ -1,0 +1,148 @@
+//! JavaScript apps. Their operations make requests of this API, with the rights of the caller who has begun them.
+
+use axum::Json;
+use axum::extract::State;
+use axum::response::Response;
+
+use super::{Names, Shared};
+use crate::backend::{Deploying, Query, Read, Result, Write};
+use crate::extract::{At, Bulk, Input, ListParams, Params, PatienceParams, ReadParams, WriteParams};
+use crate::types::*;
+
+/// A tenant's apps by name.
+#[utoipa::path(get, path = "/v1/tenants/{tenant}/apps", tag = "apps",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<App>)))]
+pub async fn list(
+    State(shared): State<Shared>,
+    read: Read,
+    query: Query,
+    At(tenant): At<String>,
+) -> Result<Json<List<App>>> {
+    let tenant = shared.tenant(&read.caller, &tenant)?;
+    let page = shared.backend.list_apps(&read, &tenant, &query).await?;
+    Ok(Json(List::of(page, |app| app.name.clone())))
+}
+
+/// One app, with its versions, previews and schedules.
+#[utoipa::path(get, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
+    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 200, body = Answer<App>)))]
+pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Names>) -> Result<Json<Answer<App>>> {
+    let (tenant, name) = shared.names(&read.caller, "app", &path)?;
+    Ok(Json(Answer::of(shared.backend.app(&read, &tenant, &name).await?)))
+}
+
+async fn change(shared: Shared, write: Write, params: Params, path: Names, change: AppChange) -> Result<Deploying> {
+    let (tenant, name) = shared.names(&write.caller, "app", &path)?;
+    shared.backend.change_app(&write, (&tenant, &name), change, params.long_patience()?).await
+}
+
+/// Deploy a new version of an app.
+///
+/// If it does not start, the operation fails with its last output, and the version from before goes on.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps", request_body = PutApp,
+    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+pub async fn put(
+    State(shared): State<Shared>,
+    write: Write,
+    params: Params,
+    At(path): At<Names>,
+    Bulk(asked): Bulk<PutApp>,
+) -> Result<Deploying> {
+    change(shared, write, params, path, AppChange::Deploy(Box::new(asked))).await
+}
+
+/// Return to an earlier version of an app. Its variables and secrets stay.
+#[utoipa::path(post, path = "/v1/tenants/{tenant}/apps/{name}/rollback", tag = "apps", request_body = RollBackApp,
+    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+pub async fn roll_back(
+    State(shared): State<Shared>,
+    write: Write,
+    params: Params,
+    At(path): At<Names>,
+    Input(asked): Input<RollBackApp>,
+) -> Result<Deploying> {
+    change(shared, write, params, path, AppChange::RollBack(asked)).await
+}
+
+/// Divide the requests at the domains of an app among its versions.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/traffic", tag = "apps", request_body = AppTraffic,
+    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+pub async fn traffic(
+    State(shared): State<Shared>,
+    write: Write,
+    params: Params,
+    At(path): At<Names>,
+    Input(asked): Input<AppTraffic>,
+) -> Result<Deploying> {
+    change(shared, write, params, path, AppChange::Traffic(asked)).await
+}
+
+/// Replace the schedules of an app.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/schedules", tag = "apps", request_body = AppSchedules,
+    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+pub async fn schedules(
+    State(shared): State<Shared>,
+    write: Write,
+    params: Params,
+    At(path): At<Names>,
+    Input(asked): Input<AppSchedules>,
+) -> Result<Deploying> {
+    change(shared, write, params, path, AppChange::Schedules(asked)).await
+}
+
+/// Give a secret of an app a value. Its instances are replaced.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps", request_body = SetSecret,
+    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+pub async fn set_secret(
+    State(shared): State<Shared>,
+    write: Write,
+    params: Params,
+    At((tenant, name, key)): At<(String, String, String)>,
+    Input(asked): Input<SetSecret>,
+) -> Result<Deploying> {
+    change(shared, write, params, (tenant, name), AppChange::Secret(key, Some(asked))).await
+}
+
+/// Delete a secret of an app. Its instances are replaced.
+#[utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps",
+    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+pub async fn delete_secret(
+    State(shared): State<Shared>,
+    write: Write,
+    params: Params,
+    At((tenant, name, key)): At<(String, String, String)>,
+) -> Result<Deploying> {
+    change(shared, write, params, (tenant, name), AppChange::Secret(key, None)).await
+}
+
+/// Delete an app with all its versions. Its key-value store and its database stay.
+#[utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
+    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+pub async fn delete(
+    State(shared): State<Shared>,
+    write: Write,
+    params: Params,
+    At(path): At<Names>,
+) -> Result<Deploying> {
+    change(shared, write, params, path, AppChange::Delete).await
+}
+
+/// The output of the machines that an app has now, as lines of JSON.
+#[utoipa::path(get, path = "/v1/tenants/{tenant}/apps/{name}/logs", tag = "apps",
+    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
+        ("tail" = Option<u64>, Query, description = "The last this many lines of each machine; all without it"),
+        ("since" = Option<String>, Query, description = "No lines from before, as for the log of a machine"),
+        ("until" = Option<String>, Query, description = "No lines from this moment on"),
+        ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
+    responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson")))]
+pub async fn logs(State(shared): State<Shared>, read: Read, params: Params, At(path): At<Names>) -> Result<Response> {
+    super::streams::logs_by_label(&shared, &read, &params, &path, "app").await
+}

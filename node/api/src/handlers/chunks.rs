@@ -1,0 +1,65 @@
+//! Chunks: large content of clients, sent once and in pieces. Projects, apps and images name it by the digests of the pieces.
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::StatusCode;
+use fabric::ids::Digest;
+
+use super::{Names, Shared};
+use crate::backend::{ImportImage, Result, Write};
+use crate::extract::{At, Bulk, WriteParams, too_large};
+use crate::failure::Failure;
+use crate::limits::UPLOAD_CHUNK_BYTES_MAX;
+use crate::respond::Tagged;
+use crate::types::{Chunks, Image, parse_chunks};
+
+/// Which of these chunks this node lacks. It keeps the others for another day.
+#[utoipa::path(post, path = "/v1/tenants/{tenant}/chunks", tag = "chunks", request_body = Chunks,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = Chunks)))]
+pub async fn missing(
+    State(shared): State<Shared>,
+    write: Write,
+    At(tenant): At<String>,
+    Bulk(asked): Bulk<Chunks>,
+) -> Result<Json<Chunks>> {
+    let tenant = shared.tenant(&write.caller, &tenant)?;
+    let missing = shared.backend.missing_chunks(&tenant, parse_chunks(&asked.chunks)?).await?;
+    Ok(Json(Chunks { chunks: missing.iter().map(ToString::to_string).collect() }))
+}
+
+/// Send a chunk of at most 2 MiB, under its blake3 digest.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/chunks/{digest}", tag = "chunks",
+    request_body(content = String, content_type = "application/octet-stream"),
+    params(WriteParams, ("tenant" = String, Path), ("digest" = String, Path)),
+    responses((status = 204, description = "It is kept for a day after its last use")))]
+pub async fn put(State(shared): State<Shared>, write: Write, At(path): At<Names>, body: Body) -> Result<StatusCode> {
+    let tenant = shared.tenant(&write.caller, &path.0)?;
+    let content = axum::body::to_bytes(body, UPLOAD_CHUNK_BYTES_MAX).await;
+    let content = content.map_err(|_| too_large(UPLOAD_CHUNK_BYTES_MAX))?;
+    let digest = Digest::of(&content).to_string();
+    if digest != path.1 {
+        return Err(Failure::invalid("digest", &path.1, format!("that of the body, which is {digest}")));
+    }
+    if !write.dry_run {
+        shared.backend.put_chunk(&tenant, content.into()).await?;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Make an image of an archive that was sent as chunks.
+#[utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/import", tag = "images", request_body = Chunks,
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 201, body = Image)))]
+pub async fn import(
+    State(shared): State<Shared>,
+    write: Write,
+    At(path): At<Names>,
+    Bulk(asked): Bulk<Chunks>,
+) -> Result<Tagged<Image>> {
+    let (tenant, name) = shared.names(&write.caller, "image", &path)?;
+    let archive = shared.backend.joined_chunks(&tenant, parse_chunks(&asked.chunks)?);
+    let import = ImportImage { name: Some(name), ..ImportImage::default() };
+    let place = shared.place(&write.caller)?;
+    let record = place.during(shared.backend.import_image(&write, &tenant, import, archive)).await?;
+    Ok(Tagged::created(write.dry_run, record.revision, record.into()))
+}

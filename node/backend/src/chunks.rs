@@ -1,0 +1,180 @@
+//! Chunks that clients send: kept on the node that receives them and on one other voter, so that an order finds its files when
+//! that node dies.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use fabric::ids::{Digest, NodeId};
+use fabric::limits::CALL_TIMEOUT;
+use fabric::model::{Name, Role};
+use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::{codes, records, wire};
+use futures_util::{StreamExt, stream};
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_api::backend::Result;
+use smartnode_api::failure::Failure;
+use smartnode_member::asks;
+use smartnode_member::starting::{Starting, started};
+use smartnode_storage::images::service::NO_ROOM;
+use smartnode_storage::stream::blocking;
+use smartnode_storage::uploads::{self, Uploads};
+use tokio_util::io::StreamReader;
+
+use super::NodeBackend;
+
+/// Give a voter a chunk, or ask it for one.
+pub const CHUNK: Kind = 376;
+/// The directory of all chunks, in the data directory.
+const DIRECTORY: &str = "uploads";
+/// Interval between two removals of old chunks.
+const SWEEP: Duration = Duration::from_secs(60);
+
+/// [`CHUNK`], and its answer.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct UploadedChunkV1 {
+    /// Its tenant.
+    pub tenant: Name,
+    /// Its digest.
+    pub digest: Digest,
+    /// Its content; none in a question, and in the answer to a chunk that was given.
+    pub content: Option<Vec<u8>>,
+}
+
+records!(UploadedChunkV1 = (570, 1));
+
+/// Serves what other voters ask about chunks.
+pub fn register(router: &mut Router, starting: &Starting<NodeBackend>) {
+    let here = starting.clone();
+    router.on(CHUNK, move |peer, body| serve(here.clone(), peer, body));
+}
+
+async fn serve(starting: Starting<NodeBackend>, peer: Peer, body: Vec<u8>) -> std::result::Result<Vec<u8>, Refusal> {
+    asks::operator(peer)?;
+    let UploadedChunkV1 { tenant, digest, content } = asks::read(&body)?;
+    let backend = started(&starting)?;
+    let answer = match content {
+        Some(content) => backend.keep_here(&tenant, content).await.map(|_| None),
+        None => backend.chunk_here(&tenant, digest).await,
+    };
+    Ok(wire::encode(&UploadedChunkV1 { tenant, digest, content: answer.map_err(|failure| *failure.refusal)? }))
+}
+
+/// Removes old chunks until the node stops.
+pub async fn sweep(backend: NodeBackend) {
+    let Some(root) = backend.uploads_root() else { return };
+    while backend.cluster.shutdown.run_until_cancelled(tokio::time::sleep(SWEEP)).await.is_some() {
+        let kept = if backend.hosting.room.borrow().full { uploads::KEPT_WHEN_SHORT } else { uploads::KEPT };
+        let root = root.clone();
+        let _ = blocking(move || uploads::sweep(&root, kept)).await;
+    }
+}
+
+impl NodeBackend {
+    fn uploads_root(&self) -> Option<PathBuf> {
+        self.context.seams.disk.place().map(|place| Path::new(&place).join(DIRECTORY))
+    }
+
+    /// Does blocking work with the chunks of a tenant. A later tenant of the same name has others.
+    async fn with_uploads<T: Send + 'static>(
+        &self,
+        tenant: &Name,
+        work: impl FnOnce(Uploads) -> T + Send + 'static,
+    ) -> Result<T> {
+        let made = self.cluster.ledger.read(|state| state.tenants.get(tenant).map(|tenant| tenant.created_ms));
+        let owner = format!("{tenant}.{}", made.ok_or_else(|| Failure::not_found("tenant", tenant))?);
+        let root = self.uploads_root().ok_or_else(|| Failure::internal("this node keeps no files"))?;
+        blocking(move || work(Uploads::of(&root, &owner))).await.map_err(|error| Failure::internal(error.to_string()))
+    }
+
+    async fn keep_here(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
+        self.with_uploads(tenant, move |uploads| uploads.put(&content)).await?.map_err(|error| match error.kind() {
+            io::ErrorKind::StorageFull => Failure::new(NO_ROOM, "the disk of the node has no room for these files"),
+            _ => Failure::internal(format!("a chunk cannot be written: {error}")),
+        })
+    }
+
+    async fn chunk_here(&self, tenant: &Name, digest: Digest) -> Result<Option<Vec<u8>>> {
+        self.with_uploads(tenant, move |uploads| uploads.read(&digest)).await
+    }
+
+    /// The other live voters, in the same order each time for one tenant.
+    fn keepers(&self, tenant: &Name) -> Vec<NodeId> {
+        let alive = self.cluster.membership.active();
+        let mut nodes: Vec<NodeId> = self.cluster.ledger.read(|state| {
+            let able = state.nodes.values().filter(|node| node.role == Role::Voter && node.id != self.cluster.me);
+            able.map(|node| node.id).filter(|node| alive.contains_key(node)).collect()
+        });
+        nodes.sort_by_cached_key(|node| Digest::of(&[&node.0, tenant.as_str().as_bytes()].concat()));
+        nodes
+    }
+
+    /// Keeps a chunk here, and on the first of two other voters that takes it.
+    pub(super) async fn keep_chunk(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
+        let digest = Digest::of(&content);
+        let given = wire::encode(&UploadedChunkV1 { tenant: tenant.clone(), digest, content: Some(content.clone()) });
+        let elsewhere = async {
+            for node in self.keepers(tenant).into_iter().take(2) {
+                if self.cluster.call(node, CHUNK, given.clone(), CALL_TIMEOUT).await.is_ok() {
+                    return;
+                }
+            }
+        };
+        tokio::join!(self.keep_here(tenant, content), elsewhere).0
+    }
+
+    /// Has another voter fetch an image that was just made here, so that it outlives this node from the start.
+    pub(super) async fn copy_image(&self, tenant: &Name, digest: Digest) {
+        if let Some(node) = self.keepers(tenant).first() {
+            let fetch = smartnode_machines::images::fetch(&self.cluster, &self.hosting, *node, digest);
+            let _ = tokio::time::timeout(CALL_TIMEOUT, fetch).await;
+        }
+    }
+
+    /// Those of some chunks that are not here.
+    pub(super) async fn lacking(&self, tenant: &Name, mut chunks: Vec<Digest>) -> Result<Vec<Digest>> {
+        self.with_uploads(tenant, move |uploads| {
+            chunks.retain(|digest| !uploads.has(digest));
+            chunks
+        })
+        .await
+    }
+
+    /// The content of a chunk. If it is not here, another voter gives it, and it is here afterwards.
+    pub(super) async fn chunk(&self, tenant: &Name, digest: Digest) -> Result<Vec<u8>> {
+        if let Some(content) = self.chunk_here(tenant, digest).await? {
+            return Ok(content);
+        }
+        let ask = wire::encode(&UploadedChunkV1 { tenant: tenant.clone(), digest, content: None });
+        for node in self.keepers(tenant) {
+            let answer = self.cluster.call(node, CHUNK, ask.clone(), CALL_TIMEOUT).await;
+            let content =
+                answer.and_then(|answer| asks::read::<UploadedChunkV1>(&answer)).ok().and_then(|it| it.content);
+            if let Some(content) = content.filter(|content| Digest::of(content) == digest) {
+                self.keep_here(tenant, content.clone()).await?;
+                return Ok(content);
+            }
+        }
+        let words = format!("no node that answers has the chunk {}", digest.short());
+        Err(Failure::new(codes::NOT_FOUND, words).hint("repeat the command: it sends what is missing"))
+    }
+
+    /// The files with these chunks, which are fetched if need be.
+    pub(super) async fn chunk_files(&self, tenant: &Name, chunks: Vec<Digest>) -> Result<Vec<PathBuf>> {
+        for digest in &chunks {
+            self.chunk(tenant, *digest).await?;
+        }
+        self.with_uploads(tenant, move |uploads| chunks.iter().map(|digest| uploads.path(digest)).collect()).await
+    }
+
+    /// The content of chunks, one after the other.
+    pub(super) fn joined(&self, tenant: &Name, chunks: Vec<Digest>) -> smartnode_api::backend::Archive {
+        let (backend, tenant) = (self.clone(), tenant.clone());
+        let read = move |digest| {
+            let (backend, tenant) = (backend.clone(), tenant.clone());
+            async move { backend.chunk(&tenant, digest).await.map(Bytes::from).map_err(io::Error::other) }
+        };
+        Box::new(StreamReader::new(stream::iter(chunks).then(read).boxed()))
+    }
+}

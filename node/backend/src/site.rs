@@ -1,0 +1,215 @@
+//! This node as the site of the work on projects and apps.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use fabric::codes;
+use fabric::ids::Digest;
+use fabric::model::Name;
+use fabric::seams::draw;
+use raft_store::command::Command;
+use raft_store::state::step_name;
+use smartnode_api::backend::*;
+use smartnode_api::direct::{Direct, Method};
+use smartnode_api::failure::{Class, Failure};
+use smartnode_api::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
+use smartnode_api::limits::UPLOAD_CHUNK_BYTES_MAX;
+use smartnode_api::types::parse_name;
+use smartnode_deploy::{ImageFile, Site};
+use smartnode_machines::operations::Progress;
+use smartnode_storage::images::{Given, Packed};
+use tokio::io::AsyncRead;
+use tokio::time::{sleep, timeout};
+
+use super::NodeBackend;
+
+/// Pause before a request is repeated that found the ledger without a leader.
+const AGAIN: Duration = Duration::from_millis(250);
+/// A machine that says nothing for this long, not even that it is still there, is given up.
+const SILENCE: Duration = Duration::from_secs(60);
+/// Paths that one `rm` deletes.
+const REMOVED_AT_ONCE: usize = 32;
+/// Bytes of the error output of a program that are shown.
+const SAID_BYTES_MAX: usize = 4096;
+
+/// This node, for the work of one caller in one tenant.
+pub struct NodeSite<'a> {
+    backend: NodeBackend,
+    direct: Direct,
+    caller: Caller,
+    tenant: Name,
+    /// The operation of an order, and the writes of its earlier runners; none while a request is checked.
+    order: Option<(&'a Progress, &'a BTreeSet<String>)>,
+}
+
+/// Whether the ledger could not answer now, and may soon.
+pub fn is_passing(failure: &Failure) -> bool {
+    matches!(failure.refusal.code.as_str(), "no-leader" | "no-quorum" | "not-ready")
+}
+
+impl<'a> NodeSite<'a> {
+    /// For the request of a caller, or for its order.
+    pub fn new(
+        backend: NodeBackend,
+        caller: &Caller,
+        tenant: &Name,
+        order: Option<(&'a Progress, &'a BTreeSet<String>)>,
+    ) -> Self {
+        let direct = Direct::new(Arc::new(backend.clone()), caller.clone());
+        NodeSite { backend, direct, caller: caller.clone(), tenant: tenant.clone(), order }
+    }
+
+    fn write(&self) -> Write {
+        Write { caller: self.caller.clone(), idempotency: None, if_revision: None, dry_run: false }
+    }
+
+    /// The options of a session in a machine, if the caller's role allows those.
+    fn reach_in(&self) -> Result<Read> {
+        smartnode_api::can(&self.caller, "cp", "machine")?;
+        Ok(Read { caller: self.caller.clone(), linearizable: false })
+    }
+
+    async fn name_image(&self, image: &str, Packed { digest, size_bytes, .. }: &Packed) -> Result<()> {
+        let (backend, name) = (&self.backend, parse_name("image", image)?);
+        let (tenant, digest, size_bytes) = (self.tenant.clone(), *digest, *size_bytes);
+        let command = Command::PutImage { tenant, name, digest, size_bytes, expected_revision: None };
+        backend.copy_image(&self.tenant, digest).await;
+        backend.write(&self.write(), command).await.map(drop)
+    }
+}
+
+/// Waits for the end of a program in a machine.
+async fn ended(from: &mut (impl AsyncRead + Unpin)) -> Result<()> {
+    let mut said = Vec::new();
+    let why = loop {
+        match timeout(SILENCE, ExecFrame::read(from)).await {
+            Ok(Ok(Some(ExecFrame::Exit(0)))) => return Ok(()),
+            Ok(Ok(Some(ExecFrame::Exit(_)))) => break String::from_utf8_lossy(&said).trim().to_owned(),
+            Ok(Ok(Some(ExecFrame::Failed(why)))) => break why,
+            Ok(Ok(Some(ExecFrame::Stderr(bytes)))) if said.len() < SAID_BYTES_MAX => said.extend(bytes),
+            Ok(Ok(Some(_))) => {}
+            _ => return Err(Failure::unreachable("the connection to the machine broke")),
+        }
+    };
+    Err(Failure::new(codes::FAILED, why))
+}
+
+#[async_trait]
+impl Site for NodeSite<'_> {
+    fn tenant(&self) -> &Name {
+        &self.tenant
+    }
+
+    fn level(&self) -> u32 {
+        self.backend.cluster.ledger.read(|state| state.settings.feature_level)
+    }
+
+    fn nodes(&self) -> usize {
+        self.backend.cluster.ledger.read(|state| state.nodes.len())
+    }
+
+    async fn ask(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes> {
+        let is_write = method != Method::GET;
+        let key = is_write.then(|| Digest(draw(&*self.backend.context.seams.entropy)).to_string());
+        loop {
+            match self.direct.ask(method.clone(), path, body.clone(), key.as_deref()).await {
+                // An order waits for the ledger. With the same key, a write that had no answer is not done twice.
+                Err(failure)
+                    if self.order.is_some()
+                        && (is_passing(&failure) || (is_write && failure.class == Class::Timeout)) =>
+                {
+                    self.phase(&failure.refusal.message);
+                    sleep(AGAIN).await;
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    fn has_written(&self, verb: &str, name: &str) -> bool {
+        self.order.is_some_and(|(_, steps)| steps.contains(&step_name(verb, &format!("{}/{name}", self.tenant))))
+    }
+
+    fn say(&self, words: String) {
+        self.order.into_iter().for_each(|(progress, _)| progress.note(words.clone()));
+    }
+
+    fn phase(&self, words: &str) {
+        self.order.into_iter().for_each(|(progress, _)| progress.phase(words, 0));
+    }
+
+    fn name_of_pulled(&self, reference: &str) -> Result<String> {
+        Ok(super::images::reference(reference)?.ledger_name().to_string())
+    }
+
+    async fn keep(&self, content: Vec<u8>) -> Result<Vec<Digest>> {
+        let mut chunks = Vec::new();
+        for chunk in content.chunks(UPLOAD_CHUNK_BYTES_MAX) {
+            chunks.push(self.backend.keep_chunk(&self.tenant, chunk.to_vec()).await?);
+        }
+        Ok(chunks)
+    }
+
+    async fn unpack(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()> {
+        let query = CopyQuery { path: path.to_owned(), into: true, follow: false, unpack: false, owners: true };
+        let stream =
+            self.backend.copy(&self.reach_in()?, &self.tenant, &parse_name("machine", machine)?, query).await?;
+        let (mut from, mut to) = tokio::io::split(stream);
+        let sending = async {
+            for (done, digest) in archive.iter().enumerate() {
+                self.phase(&format!("copying files into {machine}, {} %", 100 * done / archive.len()));
+                for part in self.backend.chunk(&self.tenant, *digest).await?.chunks(FRAME_PAYLOAD_BYTES_MAX) {
+                    if ExecFrame::Stdin(part.to_vec()).write(&mut to).await.is_err() {
+                        // The other half of the stream says why the machine has stopped reading.
+                        return std::future::pending().await;
+                    }
+                }
+            }
+            let _ = ExecFrame::Stdin(Vec::new()).write(&mut to).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            ended = ended(&mut from) => ended,
+            failed = sending => failed,
+        }
+    }
+
+    async fn remove(&self, machine: &str, paths: &[String]) -> Result<()> {
+        for part in paths.chunks(REMOVED_AT_ONCE) {
+            let argv = ["/bin/rm", "-f", "--"].map(str::to_owned).into_iter().chain(part.iter().cloned()).collect();
+            let exec = smartnode_api::types::Exec { argv, user: "0".into(), ..Default::default() }.check()?;
+            let name = parse_name("machine", machine)?;
+            ended(&mut self.backend.exec(&self.reach_in()?, &self.tenant, &name, exec).await?).await?;
+        }
+        Ok(())
+    }
+
+    async fn pack(&self, image: &str, files: &[ImageFile], with_program: bool) -> Result<Option<String>> {
+        let mut given = Vec::new();
+        for ImageFile { path, mode, chunks } in files {
+            if !path.starts_with('/') || path[1..].split('/').any(|part| matches!(part, "" | "." | "..")) {
+                return Err(Failure::invalid("command", path, "an absolute path behind --packed"));
+            }
+            let parts = self.backend.chunk_files(&self.tenant, chunks.clone()).await?;
+            given.push(Given { path: path.clone(), mode: *mode, parts });
+        }
+        let packed = self.backend.hosting.images.pack_given(given, with_program).await?;
+        self.name_image(image, &packed).await?;
+        Ok(packed.manifest.command.into_iter().next())
+    }
+
+    async fn pack_waiter(&self, image: &str) -> Result<()> {
+        self.name_image(image, &self.backend.hosting.images.pack(vec!["/bin/sleep".to_owned()], false).await?).await
+    }
+
+    async fn forget_image(&self, image: &str) -> Result<()> {
+        match self.backend.delete_image(&self.write(), &self.tenant, &parse_name("image", image)?).await {
+            Err(failure) if failure.class != Class::NotFound => Err(failure),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Changes of an app, which the cluster carries out.
+
+use axum::http::Method;
+use fabric::codes;
+use serde::Serialize;
+use smartnode_api::types::Operation;
+use smartnode_settings::error::{CliError, Exit, Result};
+
+use super::view::path;
+use crate::order::{self, Unfinished};
+use crate::session::Session;
+
+/// Fields whose refusal means that the command line is wrong.
+const TYPED: [&str; 6] = ["engine", "instances", "key", "name", "parts", "schedules"];
+
+/// Sends a request about an app, at `rest` below its path, and waits for its operation; none after a dry run.
+pub async fn change(
+    session: &mut Session,
+    name: &str,
+    (method, rest): (Method, &str),
+    body: &impl Serialize,
+) -> Result<Option<Operation>> {
+    let path = format!("{}{rest}", path(session, name));
+    let done = match session.global.dry_run {
+        true => order::plan(session, method, &path, body).await.map(|_| None).map_err(Unfinished::Failed),
+        false => {
+            order::carry_out(session, (method, &path), body, &format!("smartnode app inspect {name}")).await.map(Some)
+        }
+    };
+    match done {
+        Err(Unfinished::Failed(failure))
+            if failure.refusal.code == codes::INVALID
+                && TYPED.contains(&failure.refusal.field.as_deref().unwrap_or_default()) =>
+        {
+            Err(CliError { exit: Exit::Usage, ..failure.into() })
+        }
+        Ok(None) => {
+            session.say("dry run: the request is valid; nothing was changed");
+            Ok(None)
+        }
+        done => Ok(done?),
+    }
+}

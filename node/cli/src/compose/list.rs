@@ -1,0 +1,57 @@
+//! `projects`: the projects of a tenant, and the versions of one.
+
+use clap::Args;
+use fabric::human;
+use smartnode_api::types::{Answer, OperationState, Project};
+use smartnode_settings::error::Result;
+
+use super::project::path;
+use crate::flags::ListArgs;
+use crate::lists::{list_all, list_query};
+use crate::output::{self, Row};
+use crate::session::Session;
+
+/// `projects`.
+#[derive(Debug, Args)]
+pub struct ProjectsArgs {
+    /// Show this project with its versions and its last operation [default: list all].
+    name: Option<String>,
+}
+
+impl Row for Project {
+    const COLUMNS: &'static [&'static str] = &["name", "version", "services", "ready", "last change"];
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+    fn cells(&self, now_ms: u64) -> Vec<String> {
+        let (ready, wanted) = self.services.iter().fold((0, 0), |sum, it| (sum.0 + it.ready, sum.1 + it.wanted));
+        let last = self.operation.as_ref().map(|operation| {
+            let state = match operation.state {
+                OperationState::Running => "under way since",
+                OperationState::Done => "done",
+                OperationState::Failed => "failed",
+                OperationState::Cancelled => "cancelled",
+            };
+            format!("{} {state} {}", operation.kind, human::age(now_ms, operation.updated_ms))
+        });
+        let version = self.versions.last().map(|version| version.number.to_string()).unwrap_or_default();
+        vec![
+            self.name(),
+            version,
+            self.services.len().to_string(),
+            format!("{ready} of {wanted}"),
+            last.unwrap_or_default(),
+        ]
+    }
+}
+
+/// `projects`.
+pub async fn projects(session: &mut Session, args: ProjectsArgs) -> Result<()> {
+    if let Some(name) = args.name {
+        let Answer { item, .. } = session.client.get::<Answer<Project>>(&path(session, &name)).await?;
+        return output::inspect(session.global.output, &item, &name);
+    }
+    let path = session.tenant_path("projects");
+    let all = list_all::<Project>(session, &path, &list_query(&ListArgs::default())).await?;
+    output::list(session.global.output, &all)
+}

@@ -1,0 +1,305 @@
+//! A new version of an app: an image with its modules, which a service runs on the engine of its nodes.
+
+use fabric::codes;
+use fabric::human;
+use fabric::ids::Digest;
+use fabric::model::{KV_SOCKET, NODE_SOCKETS};
+use fabric::rpc::Refusal;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use smartnode_api::backend::Result;
+use smartnode_api::failure::{Class, Failure};
+use smartnode_api::types::{
+    APP_VARIABLE, AppCode, AppInstances, AppLimits, AppSettings, MachineSpec, Publish, PutApp, Share, parse_chunks,
+};
+
+use super::rollout::{create, free_port, is_begun, patch, settle};
+use super::service::{LABEL, PORT, Service, existing, find, image, versions};
+use super::{database, previews, schedules, secrets};
+use crate::{ImageFile, Job, LEVEL};
+
+/// Default for the maximum of instances.
+const INSTANCES_MAX: u32 = 10;
+/// Target of the autoscaling, in percent of the tenth of a core that each instance is guaranteed: instances use half a
+/// core on average. An engine uses one core at most.
+const CPU_PERCENT: u32 = 500;
+/// Longest name of an app. Names of its images, schedules and previews are longer.
+const NAME_BYTES_MAX: usize = 40;
+/// Versions of an app that are kept.
+const VERSIONS_KEPT: usize = 10;
+/// Bytes of all modules together, as the engine takes them.
+const MODULES_BYTES_MAX: usize = 8 << 20;
+/// Memory besides that of the app: for the engine, and for an app that ends while its successor starts.
+const PROGRAM_BYTES: u64 = 64 << 20;
+/// The same for another engine than the node's.
+const ENGINE_BYTES: u64 = 512 << 20;
+/// Other engines.
+const ENGINES: [&str; 3] = ["workerd", "deno", "bun"];
+/// The directory of their programs in an image.
+const ENGINE_PLACE: &str = "/opt/engine";
+
+/// The order for a new version.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Deploy {
+    /// Its number.
+    pub number: u32,
+    /// The packed modules.
+    code: Vec<Digest>,
+    settings: AppSettings,
+    preview: bool,
+    /// A module calls `fetch`.
+    asks_others: bool,
+}
+
+fn invalid(field: &str, value: impl ToString, words: impl Into<String>, hint: &str) -> Failure {
+    Refusal::new(codes::INVALID, words).field(field, value).hint(hint).into()
+}
+
+/// Refuses an app that could not work.
+fn check(name: &str, PutApp { code, settings, .. }: &PutApp, before: Option<&Service>) -> Result<()> {
+    if name.len() > NAME_BYTES_MAX {
+        let rule = format!("1 to {NAME_BYTES_MAX} of a-z, 0-9 and -, beginning and ending with a letter or digit");
+        return Err(invalid(
+            "name",
+            name,
+            format!("invalid name of an app {name:?}: expected {rule}"),
+            "name it: --name NAME",
+        ));
+    }
+    let AppCode { main, modules, .. } = code;
+    if !modules.contains_key(main) {
+        return Err(Failure::invalid("main", main, "the name of one of the modules"));
+    }
+    let bytes: usize = modules.values().map(String::len).sum();
+    if bytes > MODULES_BYTES_MAX {
+        let words = format!("the modules have {}, and may have 8 MiB", human::bytes(bytes as u64));
+        return Err(Failure::new("too-large", words).hint("keep data in env.KV or env.DB"));
+    }
+    schedules::check(&settings.schedules)?;
+    if !settings.schedules.is_empty() && !modules.values().any(|source| source.contains("scheduled")) {
+        let words = "the app has no function scheduled, which --cron would have called";
+        return Err(invalid("schedules", &settings.schedules[0], words, "export it beside fetch"));
+    }
+    if let Some(engine) = settings.engine.as_ref().filter(|engine| !ENGINES.contains(&engine.name.as_str())) {
+        return Err(Failure::invalid("engine", &engine.name, ENGINES.join(", ")));
+    }
+    if settings.db || before.is_some_and(database::is_there) {
+        if let Some(instances) = settings.instances.filter(|instances| (instances.min, instances.max) != (1, 1)) {
+            let words = "an app with a database has one instance, which alone writes to it";
+            return Err(invalid("instances", instances.max, words, "leave --instances out"));
+        }
+        if let Some(engine) = &settings.engine {
+            return Err(invalid("engine", &engine.name, "env.DB needs the embedded engine", "leave --engine out"));
+        }
+    }
+    Ok(())
+}
+
+/// Whether an app, or one of its packages, calls `fetch`. Its own function of this name is no call.
+fn asks_others(source: &str) -> bool {
+    ["await fetch(", "return fetch(", "= fetch(", "=> fetch(", "(fetch("].iter().any(|call| source.contains(call))
+}
+
+/// The path of the packed modules in the images of an app. All its versions have the same, so that a rollback changes the
+/// image alone.
+fn place(name: &str, before: Option<&Service>) -> String {
+    let command = before.map_or(&[][..], |app| &app.spec.machine.command);
+    let known = command.windows(2).find(|words| words[0] == "--packed").map(|words| words[1].clone());
+    known.unwrap_or_else(|| format!("/var/cache/smartnode/apps/{name}/app.json"))
+}
+
+/// The number of instances, as fields of a service's spec.
+fn scale(AppInstances { min, max }: AppInstances) -> [(&'static str, Value); 2] {
+    let scaling = json!({ "min": min, "max": max, "cpu_percent": CPU_PERCENT });
+    [("replicas", min.max(1).into()), ("scaling", if min == max { Value::Null } else { scaling })]
+}
+
+impl Deploy {
+    /// Checks a request. `last` is the highest version that an earlier order may still bring about.
+    pub(super) async fn of(job: &Job<'_>, name: &str, asked: PutApp, last: u32, is_dry: bool) -> Result<(Self, bool)> {
+        let before = if asked.preview { Some(existing(job, name).await?) } else { find(job, name).await? };
+        check(name, &asked, before.as_ref())?;
+        before.iter().filter(|_| asked.preview).try_for_each(previews::check)?;
+        let PutApp { code, settings, preview } = asked;
+        settings.engine.iter().try_for_each(|engine| parse_chunks(&engine.chunks).map(drop))?;
+        let number = versions(job, name).await?.last().map_or(0, |version| version.number).max(last).saturating_add(1);
+        let asks_others = code.modules.values().any(|source| asks_others(source));
+        let code = if is_dry { vec![] } else { job.site.keep(serde_json::to_vec(&code).unwrap_or_default()).await? };
+        Ok((Deploy { number, code, settings, preview, asks_others }, before.is_some()))
+    }
+
+    /// Does what is left of the order.
+    pub(super) async fn run(&self, job: &Job<'_>, name: &str) -> Result<()> {
+        let (before, image) = (find(job, name).await?, image(name, self.number));
+        let modules = place(name, before.as_ref());
+        let program = match job.site.has_written("put-image", &image) {
+            true => None,
+            false => job.site.pack(&image, &self.files(&modules)?, job.site.level() < LEVEL).await?,
+        };
+        let brought = match before.as_ref().filter(|_| self.preview) {
+            Some(app) => previews::run(job, app, self.number, None, Share { from: 0, to: 0 }).await,
+            None => self.bring(job, name, self.command(program, modules), before.as_ref()).await,
+        };
+        // After a time-out the update may still succeed. After other errors no rollback may return to this version.
+        if brought.as_ref().is_err_and(|failure| !matches!(failure.class, Class::Timeout | Class::Unreachable)) {
+            let _ = job.site.forget_image(&image).await;
+        }
+        brought?;
+        let app = existing(job, name).await?;
+        if !self.preview {
+            match (database::is_there(&app), &self.settings.schedules[..]) {
+                (true, _) => schedules::replace(job, name, &[]).await?,
+                (false, []) => schedules::follow(job, name).await?,
+                (false, schedules) => schedules::replace(job, name, schedules).await?,
+            }
+            previews::rest(job, name).await?;
+            if self.asks_others && app.spec.machine.networks.is_empty() {
+                job.say(
+                    "the app calls fetch, which needs a network: smartnode app deploy --network default gives it one",
+                );
+            }
+        }
+        clean(job, &app).await
+    }
+
+    fn files(&self, modules: &str) -> Result<Vec<ImageFile>> {
+        let mut files = vec![ImageFile { path: modules.to_owned(), mode: 0o644, chunks: self.code.clone() }];
+        if let Some(engine) = &self.settings.engine {
+            let path = format!("{ENGINE_PLACE}/{}", engine.name);
+            files.push(ImageFile { path, mode: 0o755, chunks: parse_chunks(&engine.chunks)? });
+        }
+        Ok(files)
+    }
+
+    /// The command line of the app's process. `program` is in its image while some nodes have no engine.
+    fn command(&self, program: Option<String>, modules: String) -> Vec<String> {
+        let AppLimits { cpu_ms, memory_bytes, run_ms, body_bytes, subrequests } = self.settings.limits;
+        let flags = format!(
+            "--listen 0.0.0.0:{PORT} --kv {NODE_SOCKETS}/{KV_SOCKET} --secrets {} --cpu-time={cpu_ms}ms --memory={memory_bytes} \
+             --run-time={run_ms}ms --body={body_bytes} --subrequests={subrequests}",
+            secrets::FOLDER
+        );
+        let engine =
+            self.settings.engine.iter().map(|it| format!(" --engine {0} --engine-program {ENGINE_PLACE}/{0}", it.name));
+        let flags = flags + &engine.collect::<String>();
+        let first = program.into_iter().chain(["app-server".to_owned(), "--packed".to_owned(), modules]);
+        first.chain(flags.split(' ').map(str::to_owned)).collect()
+    }
+
+    /// Minimum and maximum of instances; none if they do not change.
+    fn instances(&self, before: Option<&Service>) -> Option<AppInstances> {
+        let AppSettings { networks, db, port, domains, instances, .. } = &self.settings;
+        let usual = match before {
+            // A fixed address and a volume with a database belong to a single machine.
+            _ if *db || networks.iter().any(|network| !network.addresses.is_empty()) => Some((1, 1)),
+            // An app may scale to zero only behind front doors: they start an instance at the next request.
+            Some(app) => app.spec.scaling.as_ref().filter(|old| old.min == 0 && port.is_some()).map(|old| (1, old.max)),
+            None => Some((u32::from(domains.is_empty() || port.is_some()), INSTANCES_MAX)),
+        };
+        instances.or(usual.map(|(min, max)| AppInstances { min, max }))
+    }
+
+    /// Creates the service or replaces its machines, and waits until they are ready.
+    async fn bring(&self, job: &Job<'_>, name: &str, mut command: Vec<String>, before: Option<&Service>) -> Result<()> {
+        if is_begun(job, name) {
+            return settle(job, name).await;
+        }
+        if self.settings.db || before.is_some_and(database::is_there) {
+            database::make(job, name).await?;
+            command = match (before, &self.settings.schedules[..]) {
+                (Some(app), []) => database::with_flags(command, &schedules::list(job, app).await?),
+                (_, schedules) => database::with_flags(command, schedules),
+            };
+        }
+        let mut spec = json!({ "machine": self.machine(job, name, command, before.is_some()).await? });
+        for (field, value) in self.instances(before).into_iter().flat_map(scale) {
+            spec[field] = value;
+        }
+        match before {
+            Some(_) => patch(job, name, spec).await?,
+            None => create(job, name, spec, self.settings.port.is_some()).await?,
+        }
+        settle(job, name).await
+    }
+
+    /// The spec of the service's machines: all fields for a new service, else only those that the request names.
+    async fn machine(&self, job: &Job<'_>, name: &str, command: Vec<String>, exists: bool) -> Result<Value> {
+        let AppSettings { env, port, domains, networks, db, limits, engine, .. } = &self.settings;
+        let host_port = match port {
+            None if !exists && domains.is_empty() => Some(free_port(job).await?),
+            port => *port,
+        };
+        let program = PROGRAM_BYTES + engine.as_ref().map_or(0, |_| ENGINE_BYTES);
+        let mut machine = json!(MachineSpec {
+            command,
+            engine: job.site.level() >= LEVEL,
+            env: env.iter().map(|(key, value)| (format!("{APP_VARIABLE}{key}"), value.clone())).collect(),
+            burst_memory_bytes: Some(limits.memory_bytes.saturating_mul(2).saturating_add(program)),
+            publish: host_port.map(|host_port| Publish::new(host_port, PORT)).into_iter().collect(),
+            domains: domains.clone(),
+            networks: networks.clone(),
+            labels: [(LABEL.to_owned(), name.to_owned())].into(),
+            volumes: db.then(|| database::mount(name)).into_iter().collect(),
+            kv: name.to_owned(),
+            ..MachineSpec::with_image(image(name, self.number))
+        });
+        if let Some(fields) = machine.as_object_mut().filter(|_| exists) {
+            fields.retain(|field, _| match field.as_str() {
+                "publish" => port.is_some(),
+                "domains" => !domains.is_empty(),
+                "networks" => !networks.is_empty(),
+                "volumes" => *db,
+                field => matches!(field, "image" | "command" | "engine" | "env" | "burst_memory_bytes" | "kv"),
+            });
+        }
+        Ok(machine)
+    }
+}
+
+/// Deletes old versions, except the last [`VERSIONS_KEPT`] and those that are running.
+async fn clean(job: &Job<'_>, app: &Service) -> Result<()> {
+    let versions = versions(job, &app.name).await?;
+    let old = &versions[..versions.len().saturating_sub(VERSIONS_KEPT)];
+    let previews = if old.is_empty() { vec![] } else { previews::running(job, &app.name).await? };
+    let runs = |number: u32| number == app.version() || previews.iter().any(|(version, _)| *version == number);
+    for version in old.iter().filter(|version| !runs(version.number)) {
+        job.site.forget_image(&image(&app.name, version.number)).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn instances_follow_the_load_unless_their_number_is_given() {
+        assert_eq!(scale(AppInstances { min: 3, max: 3 }), [("replicas", json!(3)), ("scaling", Value::Null)]);
+        let [(_, replicas), (_, scaling)] = scale(AppInstances { min: 0, max: 10 });
+        assert_eq!((replicas, &scaling["min"], &scaling["max"]), (json!(1), &json!(0), &json!(10)));
+    }
+
+    #[test]
+    fn calls_of_fetch_are_told_from_the_function() {
+        assert!(asks_others("export default { async fetch(request) { return fetch(request); } };"));
+        assert!(!asks_others("export default { async fetch(request) { return new Response(request.url); } };"));
+    }
+
+    #[test]
+    fn an_app_that_could_not_work_is_refused_with_its_field() {
+        let field = |name: &str, main: &str, settings: Value| {
+            let asked = json!({ "code": { "main": main, "modules": { "main.js": "" } }, "settings": settings });
+            check(name, &serde_json::from_value(asked).unwrap(), None).err().and_then(|failure| failure.refusal.field)
+        };
+        assert_eq!(field("shop", "main.js", json!({})), None);
+        assert_eq!(field(&"a".repeat(41), "main.js", json!({})).unwrap(), "name");
+        assert_eq!(field("shop", "index.js", json!({})).unwrap(), "main");
+        for (settings, named) in [
+            (json!({ "schedules": ["@daily"] }), "schedules"),
+            (json!({ "engine": { "name": "../sh", "chunks": [] } }), "engine"),
+            (json!({ "db": true, "instances": { "min": 1, "max": 2 } }), "instances"),
+        ] {
+            assert_eq!(field("shop", "main.js", settings).unwrap(), named);
+        }
+    }
+}

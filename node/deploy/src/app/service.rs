@@ -1,0 +1,130 @@
+//! An app in the cluster: its service, and its versions, each of which is an image.
+
+use fabric::codes;
+use serde::Deserialize;
+use smartnode_api::backend::Result;
+use smartnode_api::failure::Failure;
+use smartnode_api::types::{AppVersion, Image, MachineSpec, Rollout, Scaling, ServiceMachine, Share};
+
+use crate::{Job, LEVEL};
+
+/// The label that marks services as apps.
+pub const LABEL: &str = "app";
+/// The port on which an app listens inside its machines.
+pub const PORT: u16 = 8080;
+
+/// The fields of a service that apps need.
+#[derive(Debug, Clone, Deserialize)]
+pub struct Service {
+    pub name: String,
+    pub spec: ServiceSpec,
+    pub template: u64,
+    pub rollout: Rollout,
+    pub wanted: u32,
+    pub ready: u32,
+    #[serde(default)]
+    pub machines: Vec<ServiceMachine>,
+    #[serde(default)]
+    pub waiting: Option<String>,
+    pub created_ms: u64,
+}
+
+/// See [`Service`].
+#[derive(Debug, Clone, Deserialize)]
+pub struct ServiceSpec {
+    pub machine: MachineSpec,
+    #[serde(default)]
+    pub share: Option<Share>,
+    #[serde(default)]
+    pub scaling: Option<Scaling>,
+}
+
+impl Service {
+    /// Whether it is an app's own service. Jobs and previews of an app have the label, too.
+    pub fn is_app(&self) -> bool {
+        self.spec.machine.labels.get(LABEL) == Some(&self.name)
+    }
+
+    /// The version that an app's own service runs.
+    pub fn version(&self) -> u32 {
+        version(&self.name, &self.spec.machine.image).unwrap_or(0)
+    }
+
+    /// The machine of an app with another version. An app that has brought its own engine, as all did before smartnode 0.4,
+    /// gets the node's with it: that runs old and new versions alike.
+    pub fn with_version(&self, number: u32, level: u32) -> MachineSpec {
+        let mut machine = MachineSpec { image: image(&self.name, number), ..self.spec.machine.clone() };
+        if !machine.engine && level >= LEVEL && !machine.command.is_empty() {
+            machine.engine = true;
+            machine.command.remove(0);
+        }
+        machine
+    }
+}
+
+/// Name of the image of a version.
+pub fn image(app: &str, version: u32) -> String {
+    format!("app-{app}-{version}")
+}
+
+/// The version whose image has this name; none if it is no image of this app.
+pub fn version(app: &str, image: &str) -> Option<u32> {
+    image.strip_prefix("app-")?.strip_prefix(app)?.strip_prefix('-')?.parse().ok()
+}
+
+/// The service of an app; none if there is no service of this name.
+pub async fn find(job: &Job<'_>, name: &str) -> Result<Option<Service>> {
+    match job.find::<Service>("services", name).await? {
+        Some(service) if !service.is_app() => {
+            Err(Failure::new(codes::EXISTS, format!("the service {name} is no app")).hint("choose another --name"))
+        }
+        found => Ok(found),
+    }
+}
+
+/// The service of an app, which must exist.
+pub async fn existing(job: &Job<'_>, name: &str) -> Result<Service> {
+    find(job, name).await?.ok_or_else(|| Failure::not_found("app", name))
+}
+
+/// The services of an app other than its own: previews and schedules.
+pub async fn others(job: &Job<'_>, app: &str) -> Result<Vec<Service>> {
+    let services: Vec<Service> = job.list("services", Some(&format!("{LABEL}={app}"))).await?;
+    Ok(services.into_iter().filter(|service| service.name != app).collect())
+}
+
+/// The versions of an app, oldest first.
+pub async fn versions(job: &Job<'_>, name: &str) -> Result<Vec<AppVersion>> {
+    let own = |image: Image| Some(AppVersion { number: version(name, &image.name)?, created_ms: image.created_ms });
+    let mut versions: Vec<AppVersion> = job.list("images", None).await?.into_iter().filter_map(own).collect();
+    versions.sort_by_key(|version| version.number);
+    Ok(versions)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_name_versions() {
+        assert_eq!(version("shop", &image("shop", 12)), Some(12));
+        assert_eq!(version("shop-2", "app-shop-2-3"), Some(3));
+        for other in ["app-shop-2-3", "app-shop", "shop-1", "app-shops-1"] {
+            assert_eq!(version("shop", other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn an_app_of_version_0_3_gets_the_engine_of_its_node_with_another_version() {
+        let machine = serde_json::json!({ "image": "app-shop-1", "command": ["/usr/bin/smartnode", "app-server"] });
+        let app = serde_json::json!({
+            "name": "shop", "spec": { "machine": machine }, "template": 1, "rollout": { "state": "done", "since_ms": 1 },
+            "wanted": 1, "ready": 1, "created_ms": 1,
+        });
+        let mut app: Service = serde_json::from_value(app).unwrap();
+        assert_eq!(app.with_version(2, LEVEL - 1).command.len(), 2, "some nodes have no engine yet");
+        app.spec.machine = app.with_version(2, LEVEL);
+        assert_eq!((app.version(), app.spec.machine.engine), (2, true));
+        assert_eq!(app.with_version(1, LEVEL).command, ["app-server"]);
+    }
+}

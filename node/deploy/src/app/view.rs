@@ -1,0 +1,74 @@
+//! Apps as the API shows them.
+
+use fabric::model::Domain;
+use smartnode_api::backend::Result;
+use smartnode_api::types::{APP_VARIABLE, App, AppInstance, ServiceMachine};
+
+use super::service::{LABEL, Service, existing, versions};
+use super::{previews, schedules, secrets};
+use crate::Job;
+
+fn of(service: Service) -> App {
+    let machine = &service.spec.machine;
+    let variables = machine.env.keys().filter_map(|key| key.strip_prefix(APP_VARIABLE));
+    let domain = machine.domains.iter().find_map(|text| Domain::parse(text));
+    let instance = |ServiceMachine { name, node, ready, reason, .. }| AppInstance { name, node, ready, reason };
+    App {
+        url: domain.map(|domain| format!("http://{}", domain.place())).unwrap_or_default(),
+        port: machine.publish.first().map(|port| port.host_port),
+        version: service.version(),
+        variables: variables.map(str::to_owned).collect(),
+        secrets: secrets::of(machine).into_keys().collect(),
+        name: service.name,
+        ready: service.ready,
+        wanted: service.wanted,
+        created_ms: service.created_ms,
+        waiting: service.waiting,
+        instances: service.machines.into_iter().map(instance).collect(),
+        ..App::default()
+    }
+}
+
+/// An app with its versions, schedules and previews.
+///
+/// # Errors
+/// `not-found`, and errors of the API.
+pub async fn inspect(job: &Job<'_>, name: &str) -> Result<App> {
+    let service = existing(job, name).await?;
+    let (versions, schedules) = (versions(job, name).await?, schedules::list(job, &service).await?);
+    Ok(App { versions, schedules, previews: previews::list(job, name).await?, ..of(service) })
+}
+
+/// The apps of the tenant whose labels `takes` accepts, by name.
+///
+/// # Errors
+/// Errors of the API.
+pub async fn list(job: &Job<'_>, takes: impl Fn(&fabric::model::Labels) -> bool) -> Result<Vec<App>> {
+    let services: Vec<Service> = job.list("services", Some(LABEL)).await?;
+    Ok(services.into_iter().filter(|service| service.is_app() && takes(&service.spec.machine.labels)).map(of).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_service_is_shown_as_an_app() {
+        let service = json!({
+            "name": "shop", "wanted": 2, "ready": 1, "created_ms": 5, "template": 4, "rollout": { "state": "done", "since_ms": 1 },
+            "spec": { "replicas": 2, "machine": {
+                "image": "app-shop-3", "env": { "APP_VAR_A": "1", "PATH": "/" }, "secrets": { "/run/secrets/app/B:ro": "b@1" },
+                "publish": [{ "host_port": 8081, "machine_port": 8080 }], "labels": { "app": "shop" },
+            } },
+            "machines": [{ "name": "shop-1", "node": "n1", "state": "running", "ready": true, "template": 4 }],
+        });
+        let mut service: Service = serde_json::from_value(service).unwrap();
+        let app = of(service.clone());
+        assert_eq!((app.url.as_str(), app.port, app.version, app.instances.len()), ("", Some(8081), 3, 1));
+        assert_eq!((app.variables, app.secrets), (vec!["A".to_owned()], vec!["B".to_owned()]));
+        service.spec.machine.domains = vec!["shop.example.org/a=8080".into()];
+        assert_eq!(of(service).url, "http://shop.example.org/a");
+    }
+}

@@ -1,0 +1,126 @@
+//! Requests of the admin API about the things of one tenant, and waiting for them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use smartnode_api::backend::Result;
+use smartnode_api::client::segment;
+use smartnode_api::direct::Method;
+use smartnode_api::failure::{Class, Failure};
+use smartnode_api::limits::API_LIST_MAX;
+use smartnode_api::types::{Answer, List};
+use tokio::time::Instant;
+
+use crate::Site;
+
+/// The longest single request that waits. After each one the phase is shown anew.
+const WAIT_STEP: Duration = Duration::from_secs(1);
+
+/// Work at a site.
+#[derive(Clone, Copy)]
+pub struct Job<'a> {
+    /// The node.
+    pub site: &'a dyn Site,
+    /// How long each wait may take.
+    pub patience: Duration,
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
+    let body = if body.is_empty() { b"null" } else { body };
+    serde_json::from_slice(body).map_err(|error| Failure::internal(format!("an answer is not understood: {error}")))
+}
+
+/// None in place of `not-found`.
+pub(crate) fn if_there<T>(answer: Result<T>) -> Result<Option<T>> {
+    match answer {
+        Err(failure) if failure.class == Class::NotFound => Ok(None),
+        answer => answer.map(Some),
+    }
+}
+
+impl Job<'_> {
+    pub(crate) fn say(&self, words: impl Into<String>) {
+        self.site.say(words.into());
+    }
+
+    /// The path of the things of a kind, such as `services`.
+    pub(crate) fn all(&self, kind: &str) -> String {
+        format!("/v1/tenants/{}/{kind}", self.site.tenant())
+    }
+
+    /// The path of one of them.
+    pub(crate) fn one(&self, kind: &str, name: &str) -> String {
+        format!("{}/{}", self.all(kind), segment(name))
+    }
+
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        parse(&self.site.ask(Method::GET, path, Bytes::new()).await?)
+    }
+
+    /// One thing; none if it does not exist.
+    pub(crate) async fn find<T: DeserializeOwned>(&self, kind: &str, name: &str) -> Result<Option<T>> {
+        Ok(if_there(self.get::<Answer<T>>(&self.one(kind, name)).await)?.map(|answer| answer.item))
+    }
+
+    /// All things of a kind, or those with a label.
+    pub(crate) async fn list<T: DeserializeOwned>(&self, kind: &str, label: Option<&str>) -> Result<Vec<T>> {
+        let label = label.map(|label| format!("&label={}", segment(label))).unwrap_or_default();
+        let first = format!("{}?limit={API_LIST_MAX}{label}", self.all(kind));
+        let (mut items, mut path) = (Vec::new(), first.clone());
+        loop {
+            let page: List<T> = self.get(&path).await?;
+            items.extend(page.items);
+            let Some(cursor) = page.next_cursor else { return Ok(items) };
+            path = format!("{first}&cursor={}", segment(&cursor));
+        }
+    }
+
+    pub(crate) async fn send<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T> {
+        let body = serde_json::to_vec(body).map_err(|error| Failure::internal(error.to_string()))?;
+        parse(&self.site.ask(method, path, body.into()).await?)
+    }
+
+    pub(crate) async fn write(&self, method: Method, path: &str, body: &impl Serialize) -> Result<()> {
+        self.send::<Value>(method, path, body).await.map(drop)
+    }
+
+    /// Deletes a thing; false if it was gone already.
+    pub(crate) async fn delete(&self, kind: &str, name: &str) -> Result<bool> {
+        Ok(if_there(self.write(Method::DELETE, &self.one(kind, name), &json!({})).await)?.is_some())
+    }
+
+    /// Repeats a request with the parameter `wait` until it succeeds, or the patience is over.
+    pub(crate) async fn wait_for(&self, path: &str) -> Result<()> {
+        let deadline = Instant::now() + self.patience;
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            match self.get::<Value>(&format!("{path}&timeout_ms={}", left.min(WAIT_STEP).as_millis())).await {
+                Err(mut failure) if failure.class == Class::Timeout => {
+                    let message = &failure.refusal.message;
+                    let last = message.strip_prefix("not yet: ").unwrap_or(message);
+                    if !left.is_zero() {
+                        self.site.phase(last);
+                        continue;
+                    }
+                    failure.refusal.message =
+                        format!("timed out after {}: {last}", fabric::human::duration(self.patience));
+                    return Err(failure);
+                }
+                answer => return answer.map(drop),
+            }
+        }
+    }
+
+    /// Waits until a machine that was deleted is gone.
+    pub(crate) async fn wait_gone(&self, machine: &str) -> Result<()> {
+        self.wait_for(&format!("{}?wait=gone", self.one("machines", machine))).await
+    }
+}

@@ -1,0 +1,73 @@
+//! Brings projects and apps about, by requests of the admin API in the name of the caller who has asked for it.
+//!
+//! A request becomes an [`Order`], which the ledger keeps, and which any node can run, also from the middle: every step compares
+//! what is wished with what is there. [`Site`] is all that this package asks of a node. It knows no ledger, and runs no
+//! code of tenants.
+
+pub mod app;
+mod job;
+mod order;
+mod output;
+pub mod project;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use fabric::ids::Digest;
+use fabric::model::Name;
+use serde::{Deserialize, Serialize};
+use smartnode_api::backend::Result;
+use smartnode_api::direct::Method;
+
+pub use job::Job;
+pub use order::{Accepted, Order, pack, unpack};
+
+/// The feature level from which the ledger keeps orders, machines have volumes and host names of their own, and nodes have an
+/// engine for apps.
+pub const LEVEL: u32 = 4;
+
+/// A file of an image, with its content as uploaded chunks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageFile {
+    /// Its absolute path.
+    pub path: String,
+    /// Its mode.
+    pub mode: u32,
+    /// Its chunks, one after the other.
+    pub chunks: Vec<Digest>,
+}
+
+/// A node, for the work of one caller in one tenant.
+#[async_trait]
+pub trait Site: Send + Sync {
+    /// The tenant.
+    fn tenant(&self) -> &Name;
+    /// The cluster's feature level.
+    fn level(&self) -> u32;
+    /// The number of the cluster's nodes.
+    fn nodes(&self) -> usize;
+    /// The body of the answer to a request of the admin API.
+    async fn ask(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes>;
+    /// Whether an earlier runner of the order has made a write, given by its verb in the audit and the name of its object.
+    fn has_written(&self, verb: &str, name: &str) -> bool;
+    /// Adds a note to the operation.
+    fn say(&self, words: String);
+    /// Shows what the operation is doing.
+    fn phase(&self, words: &str);
+    /// The name that an image of a registry gets in the cluster.
+    ///
+    /// # Errors
+    /// When the text names none.
+    fn name_of_pulled(&self, reference: &str) -> Result<String>;
+    /// Keeps content as chunks, on this node and on another one.
+    async fn keep(&self, content: Vec<u8>) -> Result<Vec<Digest>>;
+    /// Unpacks a tar archive in a running machine, with owners, modes and times.
+    async fn unpack(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()>;
+    /// Deletes files in a running machine.
+    async fn remove(&self, machine: &str, paths: &[String]) -> Result<()>;
+    /// Makes an image of files. `with_program` adds the node's program, whose path is the result.
+    async fn pack(&self, image: &str, files: &[ImageFile], with_program: bool) -> Result<Option<String>>;
+    /// Makes an image of the host's `/bin/sleep`.
+    async fn pack_waiter(&self, image: &str) -> Result<()>;
+    /// Deletes an image that an order has made, whatever role the caller has.
+    async fn forget_image(&self, image: &str) -> Result<()>;
+}

@@ -1,0 +1,46 @@
+//! The last output of programs that do not work.
+
+use bytes::Bytes;
+use smartnode_api::LAST_LINES;
+use smartnode_api::direct::Method;
+use smartnode_api::failure::Failure;
+use smartnode_api::types::{LogLine, Rollout, ServiceMachine};
+
+use crate::Job;
+
+/// Number of lines that are shown.
+const LINES: u64 = 10;
+/// Characters of a line that are shown.
+const LINE_CHARS_MAX: usize = 1_000;
+
+/// The last lines of a machine's log, each on an indented line of its own; empty if there are none.
+pub async fn last_lines(job: &Job<'_>, machine: &str) -> String {
+    let path = format!("{}/logs?tail={LINES}", job.one("machines", machine));
+    let log = job.site.ask(Method::GET, &path, Bytes::new()).await.unwrap_or_default();
+    let lines = log.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice::<LogLine>(line).ok());
+    lines.map(|line| format!("\n  {}", line.text.chars().take(LINE_CHARS_MAX).collect::<String>())).collect()
+}
+
+/// The last output of a new machine that does not work. When an update fails, such machines are removed with their logs, so
+/// the output is read while an operation waits.
+#[derive(Debug, Default)]
+pub struct LastOutput(Option<(String, String)>);
+
+impl LastOutput {
+    /// Reads the output of a machine that fails, of those that an update has made. `template` is the service's present one.
+    pub async fn read(&mut self, job: &Job<'_>, rollout: &Rollout, template: u64, machines: &[ServiceMachine]) {
+        let Some(machine) = machines.iter().find(|machine| machine.fails_update(rollout, template)) else { return };
+        let lines = last_lines(job, &machine.name).await;
+        if !lines.is_empty() {
+            self.0 = Some((machine.name.clone(), lines));
+        }
+    }
+
+    /// Adds the output to the failure of a wait.
+    pub fn add_to(&self, mut failure: Failure) -> Failure {
+        if let Some((name, lines)) = &self.0 {
+            failure.refusal.message.push_str(&format!("\n\n{LAST_LINES}the log of {name}:{lines}"));
+        }
+        failure
+    }
+}

@@ -1,0 +1,120 @@
+//! `down`: deletes a project. Volumes are only deleted on request.
+
+use std::collections::BTreeSet;
+
+use fabric::model::SERVICE_LABEL;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use smartnode_api::backend::Result;
+use smartnode_api::types::{Machine, Network, PlannedAction, PlannedChange};
+use smartnode_compose::plan::names::plain;
+use smartnode_compose::plan::{Plan, Secret};
+
+use super::fill::{FILL, PROJECT_LABEL};
+use super::steps::Present;
+use super::storage;
+use crate::Job;
+
+/// The order to end a project. Its services name what else it has, so that is found before they are deleted.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Down {
+    networks: BTreeSet<String>,
+    secrets: BTreeSet<String>,
+    volumes: BTreeSet<String>,
+}
+
+impl Down {
+    /// Finds what a project has. Its plan also names what no service uses any more.
+    pub(super) async fn of(
+        job: &Job<'_>,
+        name: &str,
+        planned: Option<&Plan>,
+        with_volumes: bool,
+    ) -> Result<(Self, Vec<PlannedChange>)> {
+        let services: Vec<Present> = job.list("services", Some(&format!("{PROJECT_LABEL}={name}"))).await?;
+        let own = format!("{}-", plain(name));
+        let listed = |field: &str, name_of: fn(&Value) -> Option<String>| {
+            let all = services.iter().filter_map(|service| service.spec["machine"][field].as_array()).flatten();
+            all.filter_map(name_of).filter(|name| name.starts_with(&own)).collect::<BTreeSet<String>>()
+        };
+        let mut networks = listed("networks", |place| place["network"].as_str().map(str::to_owned));
+        let mut volumes = listed("volumes", |mount| mount.as_str()?.split(':').next().map(str::to_owned));
+        if let Some(plan) = planned {
+            networks.extend(plan.networks.iter().map(|network| network.name.clone()));
+            volumes
+                .extend(plan.volumes.iter().flat_map(|volume| volume.formerly.values().chain([&volume.name])).cloned());
+            // An external resource may have a name with the project's prefix. It must stay.
+            networks.retain(|name| !plan.networks.iter().any(|network| network.external && network.name == *name));
+            volumes.retain(|name| !plan.volumes.iter().any(|volume| volume.external && volume.name == *name));
+        }
+        let there = if with_volumes { storage::volumes(job).await? } else { storage::Volumes::new() };
+        let of_file = planned.iter().flat_map(|plan| &plan.services).map(|service| service.name.clone());
+        let names = services.iter().map(|service| service.name.clone()).chain(of_file).collect();
+        volumes.extend(storage::own_volumes(&there, &volumes, &names));
+        volumes.retain(|name| there.contains_key(name));
+        let there: Vec<Network> = job.list("networks", None).await?;
+        networks.retain(|name| there.iter().any(|network| network.name == *name));
+        let down = Down { networks, secrets: secrets(&services, planned, &own), volumes };
+        let gone = services.iter().map(|service| ("service", &service.name)).chain(down.others());
+        let changes = gone.map(|(kind, name)| PlannedChange::new(PlannedAction::Delete, kind, name)).collect();
+        Ok((down, changes))
+    }
+
+    /// What is deleted after the services, each with its kind.
+    fn others(&self) -> impl Iterator<Item = (&'static str, &String)> {
+        let all = [("network", &self.networks), ("secret", &self.secrets), ("volume", &self.volumes)];
+        all.into_iter().flat_map(|(kind, names)| names.iter().map(move |name| (kind, name)))
+    }
+
+    /// Does what is left of the order.
+    pub(crate) async fn run(&self, job: &Job<'_>, name: &str) -> Result<()> {
+        let label = format!("{PROJECT_LABEL}={name}");
+        end(job, &job.list::<Present>("services", Some(&label)).await?).await?;
+        for machine in job.list::<Machine>("machines", Some(&label)).await? {
+            // A machine that was to fill a volume may be left from an `up` that failed.
+            let is_helper = machine.name.ends_with(FILL);
+            if is_helper {
+                delete(job, "machine", &machine.name).await?;
+            }
+            // An earlier runner may have deleted its service.
+            if is_helper || machine.spec.labels.contains_key(SERVICE_LABEL) {
+                job.wait_gone(&machine.name).await?;
+            }
+        }
+        for (kind, name) in self.others() {
+            delete(job, kind, name).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Deletes services, and waits until their machines are gone, which frees their networks and volumes.
+pub async fn end(job: &Job<'_>, services: &[Present]) -> Result<()> {
+    for service in services {
+        delete(job, "service", &service.name).await?;
+    }
+    for machine in services.iter().flat_map(|service| &service.machines) {
+        job.wait_gone(&machine.name).await?;
+    }
+    Ok(())
+}
+
+/// The secrets that the project has created: those of its services and those of its file.
+fn secrets(services: &[Present], planned: Option<&Plan>, own: &str) -> BTreeSet<String> {
+    let used = services.iter().filter_map(|service| service.spec["machine"]["secrets"].as_object());
+    let used = used.flat_map(|secrets| secrets.values()).filter_map(Value::as_str);
+    let used = used.filter_map(|text| text.split('@').next()).filter(|name| name.starts_with(own)).map(str::to_owned);
+    let (external, made): (Vec<&Secret>, Vec<&Secret>) =
+        planned.iter().flat_map(|plan| &plan.secrets).partition(|secret| secret.external);
+    let mut all: BTreeSet<String> = used.chain(made.into_iter().map(|secret| secret.name.clone())).collect();
+    all.retain(|name| !external.iter().any(|secret| secret.name == *name));
+    all
+}
+
+/// Deletes an object. It is no error if the object is gone already.
+async fn delete(job: &Job<'_>, kind: &str, name: &str) -> Result<()> {
+    if job.delete(&format!("{kind}s"), name).await? {
+        job.say(format!("{kind} {name} is deleted"));
+    }
+    Ok(())
+}

@@ -1,0 +1,114 @@
+//! Chunks that clients have sent, by tenant and content: folders, built images and apps on their way into the cluster.
+//!
+//! A client asks which chunks are missing and sends only these, so a transfer that broke goes on where it was, and a build
+//! that changed little sends little. Nothing names a chunk for long: it is removed a while after its last use.
+#![expect(clippy::disallowed_methods, reason = "files of clients are no state of a node: simulated hosts have none")]
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use fabric::ids::Digest;
+
+use crate::space::{space, to_spare};
+
+/// A chunk is kept for this long after its last use.
+pub const KEPT: Duration = Duration::from_secs(24 * 3600);
+/// The same while the disk is short.
+pub const KEPT_WHEN_SHORT: Duration = Duration::from_secs(600);
+
+/// The chunks of one owner on this node. All methods block.
+#[derive(Debug, Clone)]
+pub struct Uploads {
+    dir: PathBuf,
+}
+
+impl Uploads {
+    /// Those of `owner`, which is a name of a file, below `root`.
+    pub fn of(root: &Path, owner: &str) -> Self {
+        Uploads { dir: root.join(owner) }
+    }
+
+    /// The file of a chunk.
+    pub fn path(&self, digest: &Digest) -> PathBuf {
+        self.dir.join(digest.to_string())
+    }
+
+    /// Whether a chunk is here. That counts as a use.
+    pub fn has(&self, digest: &Digest) -> bool {
+        File::open(self.path(digest)).and_then(|file| file.set_modified(SystemTime::now())).is_ok()
+    }
+
+    /// The content of a chunk. One that is damaged is removed, so that clients send it again.
+    pub fn read(&self, digest: &Digest) -> Option<Vec<u8>> {
+        let content = fs::read(self.path(digest)).ok()?;
+        if Digest::of(&content) != *digest {
+            let _ = fs::remove_file(self.path(digest));
+            return None;
+        }
+        self.has(digest).then_some(content)
+    }
+
+    /// Keeps a chunk, which is on the disk when this returns.
+    ///
+    /// # Errors
+    /// `StorageFull` when the disk is short; others of the disk.
+    pub fn put(&self, content: &[u8]) -> io::Result<Digest> {
+        static WRITES: AtomicU64 = AtomicU64::new(0);
+        let digest = Digest::of(content);
+        if self.has(&digest) {
+            return Ok(digest);
+        }
+        fs::create_dir_all(&self.dir)?;
+        if space(&self.dir).is_some_and(|disk| to_spare(disk) < content.len() as u64) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let new = self.dir.join(format!("new-{}", WRITES.fetch_add(1, Ordering::Relaxed)));
+        let mut file = File::create(&new)?;
+        file.write_all(content).and_then(|()| file.sync_all())?;
+        fs::rename(new, self.path(&digest))?;
+        File::open(&self.dir)?.sync_all()?;
+        Ok(digest)
+    }
+
+    /// Bytes that all its chunks take on the disk.
+    pub fn bytes(&self) -> u64 {
+        files(&self.dir).map(|(_, meta)| meta.len().next_multiple_of(4096)).sum()
+    }
+}
+
+fn files(dir: &Path) -> impl Iterator<Item = (PathBuf, fs::Metadata)> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| Some((entry.path(), entry.metadata().ok()?)))
+}
+
+/// Removes the chunks of all owners that were not used for `kept`.
+pub fn sweep(root: &Path, kept: Duration) {
+    // After a jump of the clock, a chunk may seem to be used in the future.
+    let age = |at: SystemTime| at.elapsed().unwrap_or_else(|ahead| ahead.duration());
+    for (dir, _) in files(root) {
+        for (path, _) in files(&dir).filter(|(_, meta)| meta.modified().is_ok_and(|at| age(at) >= kept)) {
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chunk_is_its_owner_s_alone_until_it_is_damaged_or_old() {
+        let root = tempfile::tempdir().unwrap();
+        let (own, other) = (Uploads::of(root.path(), "acme"), Uploads::of(root.path(), "other"));
+        let (first, second) = (own.put(b"first").unwrap(), own.put(b"second").unwrap());
+        assert_eq!((own.read(&first).as_deref(), other.has(&first), own.bytes()), (Some(&b"first"[..]), false, 8192));
+        fs::write(own.path(&first), "rotten").unwrap();
+        assert!(own.read(&first).is_none() && !own.has(&first));
+        sweep(root.path(), KEPT);
+        assert!(own.has(&second));
+        sweep(root.path(), Duration::ZERO);
+        assert!(!own.has(&second));
+    }
+}
