@@ -15,7 +15,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// A line of the product's log, and the situation that it stands for.
-const LINES: [(&str, &str); 12] = [
+const LINES: [(&str, &str); 13] = [
     ("a layer did not arrive", "layer-lost"),
     ("a move of before the restart is decided", "move-resumed"),
     ("a reservation that no move holds is given back", "reservation-given-back"),
@@ -27,11 +27,12 @@ const LINES: [(&str, &str); 12] = [
     ("removed the layer of a move that did not come about", "layer-swept"),
     ("taken over from a dead node", "taken-over"),
     ("the ledger's members change", "members-change"),
+    ("this node goes on with an operation whose node is gone", "order-taken-over"),
     ("every node can follow a higher feature level", "level-raised"),
 ];
 
 /// Situations that a long swarm of whole nodes under all faults must reach.
-pub const SITUATIONS: [&str; 93] = [
+pub const SITUATIONS: [&str; 94] = [
     "balanced",
     "copies-compared",
     "copies-damaged",
@@ -72,6 +73,7 @@ pub const SITUATIONS: [&str; 93] = [
     "moved-together",
     "one-way",
     "options",
+    "order-taken-over",
     "packets-doubled",
     "packets-held",
     "packets-lost",

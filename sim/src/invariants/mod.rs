@@ -22,4 +22,5 @@ pub mod same_state;
 pub mod services;
 pub mod takeovers;
 pub mod volumes;
+pub mod wishes;
 pub mod writers;

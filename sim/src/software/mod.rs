@@ -13,6 +13,7 @@ pub mod node;
 pub mod operators;
 pub mod outside;
 pub mod ping;
+pub mod projects;
 pub mod roster;
 pub mod served;
 pub mod sharing;

@@ -31,7 +31,7 @@ use smartnode_member::start::{NodeConfig, member};
 use smartnode_settings::dir::ClusterFile;
 use smartnode_storage::images::Packed;
 use smartnode_storage::images::config::ImageConfig;
-use smartnode_storage::images::service::{Images, Ready};
+use smartnode_storage::images::service::{ImageDetails, Images, Ready};
 use smartnode_storage::space::DiskSpace;
 use smartnode_traffic::overlay::driver::Overlay;
 use tokio::time::sleep;
@@ -41,7 +41,7 @@ use crate::disk::HostDisk;
 use crate::invariants::converged::{self, View};
 use crate::invariants::moved::Destroyed;
 use crate::invariants::takeovers::Takeover;
-use crate::invariants::{last_copies, volumes};
+use crate::invariants::{last_copies, volumes, wishes};
 use crate::kernel::Running;
 use crate::net::address;
 use crate::ports::FakePorts;
@@ -52,6 +52,7 @@ use crate::software::cluster::PORT;
 use crate::software::gremlins::Gremlins;
 use crate::software::history::{History, WRITES_IN_CALM_US, is_whole};
 use crate::software::operators::Operators;
+use crate::software::projects;
 use crate::software::roster::Roster;
 use crate::switches::{Air, FakeSwitches};
 use crate::volumes::{FakeVolumes, Vaults};
@@ -98,6 +99,9 @@ impl Images for AllImages {
     async fn pack(&self, _: Vec<String>, _: bool) -> Result<Packed, Refusal> {
         Err(Refusal::internal("simulated hosts have no files to pack"))
     }
+    async fn inspect(&self, digest: Digest) -> Result<ImageDetails, Refusal> {
+        Ok(ImageDetails { digest, size_bytes: 1, entries: 1, config: ImageConfig::default(), origin: None })
+    }
     fn held(&self) -> Vec<Digest> {
         Vec::new()
     }
@@ -114,6 +118,7 @@ impl Images for AllImages {
 pub struct Nodes {
     history: History,
     operators: Operators,
+    budget: Budget,
     /// The running nodes.
     running: Arc<Mutex<BTreeMap<HostId, Arc<Context>>>>,
     roster: Roster,
@@ -138,9 +143,9 @@ impl Nodes {
     pub fn new(calm_us: u64, budget: Budget, upgrades: Option<u64>) -> Self {
         let roster = Roster::default();
         let (history, operators) = (History::new(budget.clone()), Operators::new(budget.clone()));
-        let (admins, gremlins) = (Admins::new(roster.clone(), budget), Gremlins::new(roster.clone()));
+        let (admins, gremlins) = (Admins::new(roster.clone(), budget.clone()), Gremlins::new(roster.clone()));
         let (running, air, vaults) = (Arc::default(), Air::default(), Vaults::default());
-        Nodes { history, operators, running, roster, admins, gremlins, air, vaults, calm_us, upgrades }
+        Nodes { history, operators, budget, running, roster, admins, gremlins, air, vaults, calm_us, upgrades }
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeMap<HostId, Arc<Context>>> {
@@ -337,6 +342,7 @@ impl Nodes {
             tokio::join!(
                 self.history.work(boot, ledger),
                 self.operators.work(boot, node),
+                projects::work(boot, node, &self.budget),
                 self.admins.work(boot, node),
                 self.gremlins.work(boot, node),
                 self.prove(boot),
@@ -439,6 +445,7 @@ impl Software for Nodes {
         if let Some(ledger) = self.history.ledger(up) {
             failed.extend(self.operators.verdict(up, &ledger));
             failed.extend(self.operators.settled(&ledger));
+            failed.extend(ledger.read(wishes::check));
             let alive: BTreeSet<NodeId> = up.iter().filter_map(|host| self.roster.node(*host)).collect();
             failed.extend(ledger.read(|state| self.vaults.spoilt(state, |node| alive.contains(&node))));
             failed.extend(ledger.read(|state| volumes::apart(state, |node| alive.contains(&node))));

@@ -14,8 +14,8 @@ use raft_store::state::State;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-/// The service's tenant, which has an image and a network of the same name, and the service.
-const TENANT: &str = "served";
+/// The service's tenant, which has an image and a network of the same name.
+pub const TENANT: &str = "served";
 const SERVICE: &str = "web";
 /// Subnets of the network.
 const SUBNETS: [&str; 2] = ["172.31.0.0/24", "fd08::/64"];
@@ -46,21 +46,32 @@ pub fn is_replaced(state: &State) -> bool {
     state.services.values().any(|service| service.proven.is_some_and(|template| template > 1))
 }
 
+/// See [`TENANT`].
+pub fn tenant() -> Name {
+    name(TENANT)
+}
+
+/// The request for the tenant or its image, if one of them is missing.
+pub fn missing(ledger: &Ledger) -> Option<Command> {
+    let tenant = tenant();
+    if !ledger.read(|state| state.tenants.contains_key(&tenant)) {
+        return Some(Command::CreateTenant { name: tenant, parent: None, quota: Quota::default() });
+    }
+    let (name, digest) = (tenant.clone(), Digest::of(TENANT.as_bytes()));
+    let is_missing = !ledger.read(|state| state.images.contains_key(&(tenant.clone(), name.clone())));
+    is_missing.then_some(Command::PutImage { tenant, name, digest, size_bytes: 1, expected_revision: None })
+}
+
 /// The next request: first the tenant, the image and the network, then the service, then one change after the other.
 pub fn next(ledger: &Ledger, rng: &mut StdRng) -> Command {
-    let (tenant, service) = (name(TENANT), name(SERVICE));
-    let (made, image, joined, spec) = ledger.read(|state| {
+    if let Some(command) = missing(ledger) {
+        return command;
+    }
+    let (tenant, service) = (tenant(), name(SERVICE));
+    let (joined, spec) = ledger.read(|state| {
         let spec = state.service(&tenant, &service).map(|service| service.spec.clone());
-        let image = state.images.contains_key(&(tenant.clone(), tenant.clone()));
-        (state.tenants.contains_key(&tenant), image, state.network_by_name(&tenant, &tenant).is_some(), spec)
+        (state.network_by_name(&tenant, &tenant).is_some(), spec)
     });
-    if !made {
-        return Command::CreateTenant { name: tenant, parent: None, quota: Quota::default() };
-    }
-    if !image {
-        let (name, digest) = (tenant.clone(), Digest::of(TENANT.as_bytes()));
-        return Command::PutImage { tenant, name, digest, size_bytes: 1, expected_revision: None };
-    }
     if !joined {
         let subnets = SUBNETS.iter().filter_map(|subnet| subnet.parse().ok()).collect();
         return Command::CreateNetwork { name: tenant.clone(), tenant, subnets, mtu: None, firewall: vec![] };

@@ -1,0 +1,59 @@
+//! A client at every node brings up new versions of one project, and now and then takes it down, while the nodes that run these
+//! orders fail. `invariants::wishes` judges the result.
+
+use std::time::Duration;
+
+use raft_store::command::Actor;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use serde_json::json;
+use smartnode_api::backend::{Backend, DeploymentBackend, Write};
+use smartnode_api::types::{EndProject, ProjectChange, ProjectSource, PutProject};
+use smartnode_daemon::Node;
+use tokio::time::sleep;
+
+use crate::actor::Boot;
+use crate::invariants::wishes::{PROJECT, TURN};
+use crate::software::budget::Budget;
+use crate::software::history::is_whole;
+use crate::software::served;
+
+/// Shortest and longest pause of one client, in milliseconds. Some orders end by themselves, and some by the next one.
+const PAUSE_MS: std::ops::Range<u64> = 2_000..40_000;
+/// Probability that a client takes the project down.
+const DOWNS: f64 = 0.1;
+/// How long each wait of an order may take: its end must fit into the calm.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Two services with the same variable, of which one waits for the other.
+fn version(turn: u32) -> ProjectChange {
+    let resources = json!({ "reservations": { "cpus": "0.001", "memory": "4m" } });
+    let db = json!({ "image": served::TENANT, "environment": { TURN: turn }, "deploy": { "resources": resources } });
+    let mut web = db.clone();
+    web["depends_on"] = json!(["db"]);
+    let source = ProjectSource { compose: json!({ "services": { "db": db, "web": web } }), ..Default::default() };
+    ProjectChange::Up(Box::new(PutProject { source, ..PutProject::default() }))
+}
+
+/// Works at one node until the calm begins.
+pub async fn work(boot: &Boot, node: &Node, budget: &Budget) {
+    let (backend, ledger) = (node.backend(), &node.context().cluster.ledger);
+    let mut rng = StdRng::seed_from_u64(boot.seed.rotate_left(17));
+    loop {
+        sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
+        if boot.recorder.world_us() >= boot.calm_us || !is_whole(ledger) || !budget.take() {
+            return;
+        }
+        while let Some(command) = served::missing(ledger) {
+            if ledger.write(Actor::fabric(ledger.node()), None, command).await.is_err() {
+                break;
+            }
+        }
+        let change =
+            if rng.random_bool(DOWNS) { ProjectChange::Down(EndProject::default()) } else { version(rng.random()) };
+        let write = Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run: false };
+        let answer = backend.change_project(&write, (&served::tenant(), PROJECT), change, PATIENCE).await;
+        let told = answer.map_or_else(|failure| failure.refusal.code.clone(), |_| "begun".to_owned());
+        boot.recorder.event(format_args!("client changes project {PROJECT}: {told}"));
+    }
+}
