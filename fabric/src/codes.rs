@@ -37,6 +37,8 @@ pub const CANCELLED: &str = "cancelled";
 pub const FAILED: &str = "failed";
 /// A change would lose data, and the request does not accept that.
 pub const LOSS: &str = "loss";
+/// Nothing shows that a domain is the tenant's.
+pub const UNPROVEN: &str = "unproven";
 /// The machine has an owner already.
 pub const PLACED: &str = "placed";
 /// The machine has no owner.

@@ -5,8 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// Slots of one kind, and the number that each party holds.
 #[derive(Debug)]
@@ -79,6 +81,45 @@ impl<K: Ord> Drop for Share<K> {
     }
 }
 
+/// Gives each party its turns at a steady rate, after a burst (the generic cell rate algorithm).
+#[derive(Debug)]
+pub struct Pace<K> {
+    /// Turns for this long may be taken at once.
+    burst: Duration,
+    /// No turn is given that is further away.
+    longest: Duration,
+    /// Until when each party has used its rate up.
+    used: Mutex<BTreeMap<K, Instant>>,
+}
+
+impl<K: Ord + Clone> Pace<K> {
+    /// See the fields.
+    pub fn new(burst: Duration, longest: Duration) -> Self {
+        Pace { burst, longest, used: Mutex::default() }
+    }
+
+    /// Takes a turn, and returns how long it is away; none if that would be too long.
+    pub fn turn(&self, whose: &K, per_second: u64, now: Instant) -> Option<Duration> {
+        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        used.retain(|_, until| *until > now);
+        let until = used.entry(whose.clone()).or_insert(now);
+        let wait = until.duration_since(now).saturating_sub(self.burst);
+        (wait <= self.longest).then(|| {
+            *until += Duration::from_nanos(1_000_000_000 / per_second.max(1));
+            wait
+        })
+    }
+
+    /// Waits for a turn; false at once if it would be too far away.
+    pub async fn wait(&self, whose: &K, per_second: u64) -> bool {
+        match self.turn(whose, per_second, Instant::now()) {
+            Some(wait) if !wait.is_zero() => tokio::time::sleep(wait).await,
+            turn => return turn.is_some(),
+        }
+        true
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
@@ -87,6 +128,15 @@ mod tests {
 
     fn take_all(shares: &Arc<Shares<u8>>, whose: u8) -> Vec<Share<u8>> {
         std::iter::from_fn(|| shares.take(&whose)).collect()
+    }
+
+    #[test]
+    fn a_party_that_hurries_waits_and_others_do_not() {
+        let (second, now) = (Duration::from_secs(1), Instant::now());
+        let pace = Pace::new(second, second);
+        let waits: Vec<u128> = std::iter::from_fn(|| pace.turn(&1, 2, now)).map(|wait| wait.as_millis()).collect();
+        assert_eq!(waits, [0, 0, 0, 500, 1_000]);
+        assert_eq!([pace.turn(&2, 2, now), pace.turn(&1, 2, now + 2 * second)], [Some(Duration::ZERO); 2]);
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod service;
 mod setting;
 mod trouble;
 mod volume;
+mod wall;
 
 use std::fmt;
 
@@ -40,6 +41,7 @@ pub use service::*;
 pub use setting::*;
 pub use trouble::*;
 pub use volume::{MountVolume, MountVolumeV1, RestoreKept, RestoreKeptV1, VolumeCommand, VolumeCommandV1};
+pub use wall::*;
 
 /// A cluster CA: certificate and private key.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
@@ -523,6 +525,8 @@ pub enum CommandV1 {
     Access(Box<AccessAsk>),
     /// A request about a project or an app.
     Deploy(Box<Deploy>),
+    /// A request about the walls between tenants.
+    Wall(Box<WallAsk>),
 }
 /// Current version of a command.
 pub type Command = CommandV1;
@@ -580,6 +584,7 @@ impl CommandV1 {
             Trouble(ask) => ask.verb(),
             Access(ask) => ask.verb(),
             Deploy(deploy) => deploy.verb(),
+            Wall(ask) => ask.verb(),
         }
     }
 
@@ -637,6 +642,10 @@ impl CommandV1 {
             Trouble(ask) => ask.about(),
             Access(ask) => ask.about(),
             Deploy(deploy) => format!("{}/{}", deploy.key.tenant, deploy.about()),
+            Wall(ask) => match ask.subject() {
+                (Some(tenant), about) => format!("{tenant}/{about}"),
+                (None, about) => about,
+            },
         }
     }
 
@@ -663,7 +672,7 @@ impl CommandV1 {
             CommandV1::Volume(command) => command.needs_level(),
             CommandV1::Door { .. } | CommandV1::Secret(_) => 3,
             CommandV1::Setting(ask) => ask.needs_level(),
-            CommandV1::Trouble(_) | CommandV1::Access(_) | CommandV1::Deploy(_) => 4,
+            CommandV1::Trouble(_) | CommandV1::Access(_) | CommandV1::Deploy(_) | CommandV1::Wall(_) => 4,
             CommandV1::CreateMachine { spec, .. } if spec.publish.len() > PUBLISH_MAX_OF_LEVEL_2 => {
                 spec.options.needs_level().max(3)
             }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use fabric::extension::{self, Extensible, ExtensionV1};
 use fabric::ids::{ClusterId, Digest, MachineId, NodeId, VolumeId};
 use fabric::model::{
-    Desired, Labels, MachineRecord, Name, NetworkRecord, NodeRecord, PortKind, Publish, Vni, VolumeRecord,
+    Desired, Labels, MachineRecord, Name, NetworkRecord, NodeRecord, PortKind, Publish, TenantBounds, Vni, VolumeRecord,
 };
 use fabric::records;
 use fabric::seams::Disk;
@@ -187,6 +187,8 @@ pub struct Mine {
     pub published: Vec<Published>,
     /// Volumes of which the node holds any part, and volumes of its machines.
     pub volumes: Vec<VolumeRecord>,
+    /// The bounds of those tenants of its machines that have any.
+    pub bounds: BTreeMap<Name, TenantBounds>,
     /// Voters and standbys.
     pub members: Vec<LedgerMember>,
 }
@@ -229,8 +231,11 @@ impl Mine {
     pub(crate) fn of(state: &State, node: NodeId, at: (u64, u64), members: Vec<LedgerMember>) -> Self {
         let machines: Vec<_> = state.machines_on(node).chain(state.machines_reserved_on(node)).cloned().collect();
         let vnis: BTreeSet<Vni> = machines.iter().flat_map(|m| &m.interfaces).map(|interface| interface.vni).collect();
+        let tenants: BTreeSet<&Name> = machines.iter().map(|machine| &machine.tenant).collect();
+        let bounds = tenants.into_iter().filter_map(|tenant| Some((tenant.clone(), state.bounds_of(tenant)?)));
         Mine {
             at,
+            bounds: bounds.collect(),
             at_ms: state.settings.at_ms,
             cluster: state.settings.cluster_id,
             feature_level: state.settings.feature_level,
@@ -276,6 +281,7 @@ impl Mine {
                 PortKind::Proxy => wire::encode(&PublishedProxyPortsV1(some.to_vec())),
             });
         }
+        self.bounds.values().for_each(|bounds| out.extend(wire::encode(bounds)));
         // The head has no count of the volumes, because it is older than they are.
         for volume in &self.volumes {
             out.extend_from_slice(&extension::encode(volume));
@@ -294,7 +300,7 @@ impl Mine {
             return Ok(Mine { at, at_ms, cluster, feature_level, ..Mine::default() });
         }
         let (mut machines, mut networks) = (Vec::<MachineRecord>::new(), Vec::<NetworkView>::new());
-        let (mut published, mut volumes) = (Vec::new(), Vec::new());
+        let (mut published, mut volumes, mut bounds) = (Vec::new(), Vec::new(), Vec::<TenantBounds>::new());
         for frame in frames {
             let frame = frame?;
             match wire::verify(frame)?.0.kind {
@@ -319,6 +325,7 @@ impl Mine {
                     let PublishedProxyPortsV1(some) = wire::decode(frame)?;
                     published.extend(some.into_iter().map(|port| Published { kind: PortKind::Proxy, ..port }));
                 }
+                TenantBounds::TYPE => bounds.push(wire::decode(frame)?),
                 VolumeRecord::TYPE => volumes.push(wire::decode::<VolumeRecord>(frame)?),
                 // Volumes come last, and machines first.
                 ExtensionV1::TYPE => match volumes.last_mut() {
@@ -344,6 +351,7 @@ impl Mine {
             networks,
             published,
             volumes,
+            bounds: bounds.into_iter().map(|bounds| (bounds.tenant.clone(), bounds)).collect(),
             members: head.members,
         })
     }

@@ -16,8 +16,9 @@ use thiserror::Error;
 
 use crate::command::{AcmeAccount, SecretKey};
 use crate::state::{
-    AbsenceRecord, ApiTokenRecord, AuditEntry, CaRecord, CertificateRecord, DeploymentRecord, FormerNodeRecord,
-    IdempotencyRecord, MemberRecord, PlacedRecord, SecretRecord, Settings, State, TokenRecord, TroubleRecord,
+    AbsenceRecord, ApiTokenRecord, AuditEntry, CaRecord, CertificateRecord, DeploymentRecord, DomainRecord,
+    FormerNodeRecord, IdempotencyRecord, MemberRecord, PlacedRecord, SecretRecord, Settings, State, TokenRecord,
+    TroubleRecord, WallRecord,
 };
 
 /// The last record of a snapshot.
@@ -117,8 +118,7 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         CaKeys::With => wire::encode(account),
         CaKeys::Without => wire::encode(&AcmeAccount { credentials: None, ..account.clone() }),
     };
-    // All fields are named, so that a new one does not compile until it is written here or marked as derived from
-    // others.
+    // All fields are named, so that a new one does not compile until it is written here or marked as derived.
     let State {
         settings,
         cas,
@@ -142,6 +142,8 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         members,
         api_tokens,
         deployments,
+        walls,
+        domains,
         audit,
         idempotency: _, // the same records as in the next field
         idempotency_order: answers,
@@ -168,6 +170,8 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         .chain(frames(members.values()))
         .chain(frames(api_tokens.values()))
         .chain(frames(deployments.values().map(|record| &**record)))
+        .chain(frames(walls.values()))
+        .chain(frames(domains.values()))
         .chain(frames(answers.iter().map(|answer| &**answer)))
         .chain(frames(audit.iter().map(|entry| &**entry)))
 }
@@ -329,6 +333,8 @@ impl State {
             MemberRecord => |r| self.members.insert((r.tenant.clone(), r.name.clone()), r),
             ApiTokenRecord => |r| self.api_tokens.insert(r.id, r),
             DeploymentRecord => |r| self.deployments.insert(r.key.clone(), r.into()),
+            WallRecord => |r| self.walls.insert(r.tenant.clone(), r),
+            DomainRecord => |r| self.domains.insert(r.host.clone(), r),
             IdempotencyRecord => |r| self.keep_answer(r),
             AuditEntry => |r| self.audit.push_back(r.into()),
         );

@@ -169,7 +169,7 @@ impl Switch for FakeSwitch {
         }
         Ok(())
     }
-    async fn lead_outside(&self) -> Result<(), String> {
+    async fn lead_outside(&self, _: &netvirt::switch::Way) -> Result<(), String> {
         Ok(())
     }
     fn name(&self, _: Names) {}

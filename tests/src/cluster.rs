@@ -59,6 +59,14 @@ impl Reply {
         assert!(!self.stderr.contains("panicked"), "{self:?}");
     }
 
+    /// Checks that it has failed, with these words.
+    ///
+    /// # Panics
+    /// When it has not.
+    pub fn expect_failure(&self, words: &str) {
+        assert!(self.code != 0 && self.stderr.contains(words), "no failure with {words:?} in {self:?}");
+    }
+
     /// The data as JSON.
     ///
     /// # Panics

@@ -22,5 +22,6 @@ pub mod project;
 pub mod registry;
 pub mod report;
 pub mod runtimes;
+pub mod tenants;
 
 pub use cluster::{Cluster, Reply, smartnode};

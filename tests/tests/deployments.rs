@@ -196,6 +196,7 @@ fn a_project_by_a_client_that_dies(laptop: &Laptop<'_>) {
     open_gate(cluster, 0, "shop-db-1");
     wait_until(cluster, 0, SHOP, "the project is up", |shop| shop["operation"]["state"] == "done");
     assert_eq!(cluster.exec(0, "shop-web-1", &["/bin/ls", "/site"]).ok().stdout, "film\n");
+    assert!(cluster.lab.host(0).data_dir.join("uploads").is_dir(), "chunks lie in the data directory");
 
     laptop.typed(&["scale", "shop-web=2"]).ok();
     let again = laptop.typed(&[&up[..], &["--sync"]].concat());

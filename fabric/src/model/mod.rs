@@ -14,6 +14,7 @@ mod options;
 mod overlay;
 mod service;
 mod volume;
+mod walls;
 
 pub use access::*;
 pub use machine::*;
@@ -24,3 +25,4 @@ pub use options::*;
 pub use overlay::*;
 pub use service::*;
 pub use volume::*;
+pub use walls::*;

@@ -177,7 +177,7 @@ impl SubnetV1 {
     }
 
     /// The subnet with this prefix length that contains an address.
-    fn around(address: IpAddr, prefix: u8) -> Self {
+    pub fn around(address: IpAddr, prefix: u8) -> Self {
         let (number, width) = bits(address);
         let spare = u32::from(width.saturating_sub(prefix));
         let first = number.checked_shr(spare).and_then(|top| top.checked_shl(spare)).unwrap_or(0);

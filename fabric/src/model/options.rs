@@ -212,6 +212,9 @@ pub struct MachineOptions {
     /// Where that program is. A node fills this in when it starts the machine; the ledger never has it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub engine_image: Option<EngineImage>,
+    /// Its tenant is guarded, so it sees less of its host and may take less of it. A node sets this, too.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub guarded: bool,
     /// Fields of later versions of the program.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,

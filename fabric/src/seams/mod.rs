@@ -84,6 +84,10 @@ pub trait Disk: Debug + Send + Sync {
     fn place(&self) -> Option<String> {
         None
     }
+    /// Its path, for large files on which no decision depends. None in the simulator.
+    fn path(&self) -> Option<&std::path::Path> {
+        None
+    }
 }
 
 /// UDP.

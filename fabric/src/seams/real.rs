@@ -173,6 +173,10 @@ impl Disk for Directory {
         self.path(name)?.try_exists()
     }
 
+    fn path(&self) -> Option<&Path> {
+        Some(&self.root)
+    }
+
     fn place(&self) -> Option<String> {
         // Each start of a host has its own boot id, so copies on two hosts differ. Device and inode tell apart two
         // directories of one host.

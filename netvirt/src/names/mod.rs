@@ -5,6 +5,7 @@
 
 mod resolvers;
 pub mod server;
+pub mod texts;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};

@@ -42,7 +42,7 @@ use tokio::time::timeout;
 pub use self::firewall::{Guarded, Tagged};
 pub use self::foreign::{closed, in_the_way, is_opened, remedy};
 use self::links::Links;
-pub use self::outside::Outside;
+pub use self::outside::{Outside, Way, own_subnets};
 use self::rules::{FABRIC, TABLE};
 pub use self::services::{Service, ServiceMachine};
 use crate::directory::Network;

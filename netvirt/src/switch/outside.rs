@@ -18,7 +18,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use fabric::ids::NodeId;
-use fabric::model::Vni;
+use fabric::model::{Fence, Subnet, Vni};
 use fabric::programs;
 use tokio::time::Instant;
 
@@ -63,11 +63,58 @@ add rule inet outside input iifname != \"out\" accept
 add rule inet outside input icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
 add rule inet outside input ct state established,related accept
 add rule inet outside input drop
-add rule inet outside forward iifname != \"out\" accept
-add rule inet outside forward ct state established,related accept
-add rule inet outside forward drop
 add rule inet outside leaves oifname \"out\" masquerade
 ";
+
+/// How far the machines of a network get outside.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Way {
+    /// For a guarded tenant the ranges that are opened for it: private ones and those of this host are closed.
+    pub reach: Option<Vec<Subnet>>,
+    /// Bytes in a second, in each direction.
+    pub traffic_bytes: Option<u64>,
+}
+
+impl Way {
+    /// All rules in a network's namespace. `refuse` is what happens to a packet for a closed address.
+    fn rules(&self, own: Vec<Subnet>, refuse: &str) -> String {
+        let mut rules = Vec::new();
+        for (side, rate) in self
+            .traffic_bytes
+            .iter()
+            .flat_map(|rate| ["iifname", "oifname"].map(|side| (side, (*rate).clamp(1, 1 << 32))))
+        {
+            // A packet that is larger than the burst would never pass.
+            rules.push(format!("{side} \"out\" limit rate over {rate} bytes/second burst 131072 bytes drop"));
+        }
+        let Fence { closed, opened } = self.reach.clone().map(|reach| Fence::new(own, reach)).unwrap_or_default();
+        for (range, verdict) in
+            opened.iter().map(|range| (range, "accept")).chain(closed.iter().map(|range| (range, refuse)))
+        {
+            let family = if range.base().is_ipv4() { "ip" } else { "ip6" };
+            rules.push(format!("oifname \"out\" ct state new {family} daddr {range} {verdict}"));
+        }
+        rules.extend(["iifname != \"out\" accept", "ct state established,related accept", "drop"].map(str::to_owned));
+        rules.iter().fold(INSIDE.to_owned(), |text, rule| text + "add rule inet outside forward " + rule + "\n")
+    }
+}
+
+/// The subnets in which this host has addresses: the operator's own network, whether it is private or not.
+pub fn own_subnets() -> Vec<Subnet> {
+    let ip = |address: nix::sys::socket::SockaddrStorage| {
+        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+        v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
+    };
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten().filter(|it| !it.interface_name.starts_with(ENDS));
+    let subnets = interfaces.filter_map(|interface| {
+        let bits = match ip(interface.netmask?)? {
+            IpAddr::V4(mask) => mask.to_bits().count_ones(),
+            IpAddr::V6(mask) => mask.to_bits().count_ones(),
+        };
+        Some(Subnet::around(ip(interface.address?)?, bits as u8))
+    });
+    subnets.collect::<BTreeSet<_>>().into_iter().collect()
+}
 
 /// Prefixes of the bridges to which Docker, podman, CNI, libvirt, LXC, LXD and Incus attach their guests. Their guests'
 /// packets pass, since these programs may start after the first network, on a host that forwards already.
@@ -183,9 +230,12 @@ impl Outside {
     ///
     /// # Errors
     /// See [`SwitchError`]; another try completes it.
-    pub async fn lead(&self, switch: &Switch) -> Result<(), SwitchError> {
+    pub async fn lead(&self, switch: &Switch, way: &Way) -> Result<(), SwitchError> {
         let (inside, end) = (&switch.links, self.end_of(switch.network.vni));
-        nft(&switch.namespace, INSIDE).await?;
+        // Not every kernel can answer a packet that it refuses.
+        if nft(&switch.namespace, &way.rules(own_subnets(), "reject with icmpx admin-prohibited")).await.is_err() {
+            nft(&switch.namespace, &way.rules(own_subnets(), "drop")).await?;
+        }
         if self.links.index(&end).await?.is_none() || inside.index(OUT).await?.is_none() {
             // Half of a pair is left when a daemon ended half-way, or when the other half's namespace is being removed.
             self.links.remove(&end).await?;

@@ -13,6 +13,7 @@ mod networks;
 mod secrets;
 mod settings;
 pub(crate) mod views;
+mod walls;
 
 use std::net::IpAddr;
 
@@ -36,6 +37,7 @@ pub use networks::*;
 pub use secrets::*;
 pub use settings::*;
 pub use views::*;
+pub use walls::*;
 
 /// Machines, as the admin port uses them.
 #[async_trait]
@@ -271,6 +273,7 @@ pub trait Backend:
     + SettingBackend
     + StreamBackend
     + VolumeBackend
+    + WallBackend
     + 'static
 {
     /// The caller for root at this node's own socket: an operator on a voter; on a worker, with rights to this node

@@ -8,6 +8,7 @@ mod kept;
 mod secrets;
 mod services;
 mod settings;
+mod walls;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

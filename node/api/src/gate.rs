@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
 use axum::response::IntoResponse;
 use fabric::ids::TokenId;
 use fabric::model::Name;
-use fabric::shares::{Share, Shares};
+use fabric::shares::{Pace, Share, Shares};
 use fabric::transport::GivenCertificate;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body as _, Incoming};
@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use tower::ServiceExt;
 
 use super::attempts::WrongTokens;
-use super::backend::{Backend, Caller, Rights};
+use super::backend::{Backend, Caller, Party, Rights};
 use super::extract::too_large;
 use super::failure::{Class, Failure};
 use super::metrics::HttpMetrics;
@@ -127,6 +127,10 @@ pub struct Gate {
     pub metrics: Arc<HttpMetrics>,
     /// Requests under way by the token that they have shown.
     pub requests: Arc<Shares<TokenId>>,
+    /// The same by tenant.
+    pub of_tenants: Arc<Shares<Name>>,
+    /// The rate of requests by tenant.
+    pub pace: Pace<Name>,
     /// Requests with files under way, by the tenant of their caller.
     pub bulk: Arc<Shares<Option<Name>>>,
     /// Wrong tokens of other hosts.
@@ -222,8 +226,24 @@ impl Gate {
         Failure::new("busy", "too many wrong tokens have come from your address").hint("wait a minute")
     }
 
+    /// Takes one of the places of a caller's tenant, and waits for its turn.
+    async fn turn(&self, caller: Option<&Caller>) -> Result<Option<Share<Name>>, Failure> {
+        let Some(Rights::Tenant(tenant)) = caller.map(|caller| &caller.rights) else { return Ok(None) };
+        let Party { name, per_second } = self.backend.party(tenant);
+        let busy = || {
+            Failure::new("busy", "the tokens of this tenant make too many requests")
+                .hint("wait a moment, then ask again")
+        };
+        let share = self.of_tenants.take(&name).ok_or_else(busy)?;
+        match per_second {
+            Some(per_second) if !self.pace.wait(&name, per_second).await => Err(busy()),
+            _ => Ok(Some(share)),
+        }
+    }
+
     async fn place_for_files(&self, caller: &Caller) -> Result<Share<Option<Name>>, Failure> {
-        let tenant = if let Rights::Tenant(tenant) = &caller.rights { Some(tenant.clone()) } else { None };
+        let tenant =
+            if let Rights::Tenant(tenant) = &caller.rights { Some(self.backend.party(tenant).name) } else { None };
         let place = tokio::time::timeout(API_WAIT_MAX, self.bulk.wait(&tenant)).await;
         place.map_err(|_| Failure::new("busy", "too many requests with files are under way").hint("ask again"))
     }
@@ -235,6 +255,7 @@ impl Gate {
         let caller = if open { None } else { Some(self.who(door, request.headers()).await?) };
         let token = caller.as_ref().and_then(|caller| caller.token);
         let _share = token.map(|token| self.requests.take(&token).ok_or_else(too_many)).transpose()?;
+        let _turn = self.turn(caller.as_ref()).await?;
         let (mut parts, body) = request.into_parts();
         if let Some(caller) = &caller {
             parts.extensions.insert(caller.clone());

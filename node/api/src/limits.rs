@@ -56,6 +56,10 @@ pub const API_TOKEN_LOOK: Duration = Duration::from_secs(1);
 pub const API_TOKEN_REQUESTS_MAX: usize = 1_024;
 /// The same of one token.
 pub const API_REQUESTS_OF_TOKEN_MAX: usize = 128;
+/// The same of the tokens of all tenants, of which one tenant gets half of what is free. The rest is for operators.
+pub const API_TENANT_REQUESTS_MAX: usize = 768;
+/// A tenant may make its requests of this long at once. Further ones wait, for as long at most.
+pub const API_BURST: Duration = Duration::from_secs(5);
 /// Wrong tokens from one address within [`API_WRONG_TOKENS_PERIOD`]. After that, the address is told to wait.
 pub const API_WRONG_TOKENS_MAX: u32 = 10;
 /// The time after which wrong tokens of an address are forgotten.

@@ -122,6 +122,8 @@ impl AdminPort {
             given: config.given,
             metrics,
             requests: Shares::new(API_TOKEN_REQUESTS_MAX, API_REQUESTS_OF_TOKEN_MAX),
+            of_tenants: Shares::new(API_TENANT_REQUESTS_MAX, API_TENANT_REQUESTS_MAX),
+            pace: fabric::shares::Pace::new(API_BURST, API_BURST),
             bulk: Shares::new(API_BULK_REQUESTS_MAX, API_BULK_REQUESTS_MAX),
             wrong: WrongTokens::default().into(),
         });

@@ -32,6 +32,28 @@ const TEXTS: [&str; 13] = [
     "what",
 ];
 
+/// Words from which on a reason tells how many nodes there are or what they have free, each with what stands in their place.
+const OF_NODES: [(&str, &str); 8] = [
+    (", the freest node", ": no node has room for it"),
+    ("; the freest node", ": no node has room for it"),
+    ("no node takes new machines", "no node takes new machines"),
+    ("no node that takes new machines", "no node takes new machines"),
+    (", where only", ", which is nearly full"),
+    ("disk full: stopped", "disk full: stopped; it starts when there is room"),
+    ("disk full: not started", "disk full: not started; it starts when there is room"),
+    (" free of the ", " too little room"),
+];
+
+/// A text without the figures of nodes.
+fn without_figures(text: &str) -> String {
+    let first = OF_NODES.into_iter().filter_map(|(mark, instead)| Some((text.find(mark)?, instead))).min();
+    let Some((at, instead)) = first else { return text.to_owned() };
+    // These figures stand before their mark: "it has 1 CPU and 2 GiB free of the".
+    let at =
+        text[..at].rfind(" has ").filter(|_| instead.ends_with("little room")).map_or(at, |has| has + " has".len());
+    format!("{}{instead}", &text[..at])
+}
+
 /// Things of tenants, as texts call them.
 const KINDS: [&str; 7] = ["image", "machine", "member", "network", "secret", "service", "volume"];
 
@@ -139,7 +161,7 @@ impl Redaction {
             return text[..cut.unwrap_or(text.len())].trim_end().to_owned();
         }
         let is_of_word = |c: char| c.is_alphanumeric() || matches!(c, '-' | '.' | ':' | '_');
-        let mut out = String::with_capacity(text.len());
+        let (text, mut out) = (without_figures(text), String::with_capacity(text.len()));
         for piece in text.split_inclusive(|c| !is_of_word(c)) {
             let word = piece.trim_end_matches(|c| !is_of_word(c) || matches!(c, '.' | ':'));
             let rest = &piece[word.len()..];
@@ -186,6 +208,9 @@ mod tests {
             ("smartnode machine logs n1", "smartnode machine logs n1"),
             ("the quota of tenant corp is exceeded: 12 of 10 machines", ABOVE),
             ("the quota of tenant corp-a is exceeded", "the quota of tenant corp-a is exceeded"),
+            ("needs 9 GiB guaranteed, the freest node n1 has 7 GiB", "needs 9 GiB guaranteed: no node has room for it"),
+            ("pinned to n1: it has 1 CPU and 2 GiB free of the 2 CPU", "pinned to a node: it has too little room"),
+            ("no node takes new machines: 3 alive, 3 of them cordoned", "no node takes new machines"),
             ("", ""),
         ] {
             assert_eq!(of_tenant().text(said), shown, "{said}");

@@ -21,7 +21,7 @@ use super::failure::{Class, Failure};
 use super::gate::DOCUMENT;
 use super::handlers::{
     Shared, access, apps, backup, chunks, cluster, disks, doors, images, kept, kv, machines, networks, nodes, projects,
-    secrets, service, streams, tenants, volumes,
+    secrets, service, streams, tenants, volumes, walls,
 };
 
 fn table() -> OpenApiRouter<Shared> {
@@ -132,6 +132,10 @@ fn of_deployments() -> OpenApiRouter<Shared> {
 
 fn of_access() -> OpenApiRouter<Shared> {
     OpenApiRouter::new()
+        .routes(routes!(walls::owned))
+        .routes(routes!(walls::own, walls::release))
+        .routes(routes!(walls::dedicate))
+        .routes(routes!(walls::audit))
         .routes(routes!(access::list_members))
         .routes(routes!(access::put_member, access::remove_member))
         .routes(routes!(access::list_tokens, access::create_token))

@@ -63,7 +63,13 @@ fn caller_of(state: &State, token: &ApiToken, from: Option<IpAddr>, now_ms: u64)
     }
     let rights = record.tenant.clone().map_or(Rights::Operator, Rights::Tenant);
     let subject = subject_of(record);
-    Ok(Caller { role, services: record.services.clone(), token: Some(record.id), ..Caller::new(subject, rights) })
+    Ok(Caller {
+        role,
+        services: record.services.clone(),
+        token: Some(record.id),
+        from: from.map(|from| from.to_canonical()),
+        ..Caller::new(subject, rights)
+    })
 }
 
 /// Whether the token of a caller still gives the same rights, by this state.

@@ -2,7 +2,7 @@
 //! that node dies.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use smartnode_member::starting::{Starting, started};
 use smartnode_storage::images::service::NO_ROOM;
 use smartnode_storage::stream::blocking;
 use smartnode_storage::uploads::{self, Uploads};
+use tokio::time::Instant;
 use tokio_util::io::StreamReader;
 
 use super::NodeBackend;
@@ -30,6 +31,9 @@ pub const CHUNK: Kind = 376;
 const DIRECTORY: &str = "uploads";
 /// Interval between two removals of old chunks.
 const SWEEP: Duration = Duration::from_secs(60);
+
+/// Bytes of the chunks of tenants, each with the time when they were measured.
+pub(super) type Uploaded = tokio::sync::Mutex<std::collections::BTreeMap<Name, (u64, Instant)>>;
 
 /// [`CHUNK`], and its answer.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -73,7 +77,7 @@ pub async fn sweep(backend: NodeBackend) {
 
 impl NodeBackend {
     fn uploads_root(&self) -> Option<PathBuf> {
-        self.context.seams.disk.place().map(|place| Path::new(&place).join(DIRECTORY))
+        self.context.seams.disk.path().map(|path| path.join(DIRECTORY))
     }
 
     /// Does blocking work with the chunks of a tenant. A later tenant of the same name has others.
@@ -88,7 +92,30 @@ impl NodeBackend {
         blocking(move || work(Uploads::of(&root, &owner))).await.map_err(|error| Failure::internal(error.to_string()))
     }
 
+    /// Counts more bytes among the chunks of a guarded tenant, unless they would be more than its share of this node's disk.
+    async fn count_upload(&self, tenant: &Name, more: u64) -> Result<()> {
+        let Some(most) = self.cluster.ledger.bounds_of(tenant).and_then(|bounds| bounds.node_disk_bytes) else {
+            return Ok(());
+        };
+        let mut counted = self.uploaded.lock().await;
+        counted.retain(|_, (_, at)| at.elapsed() < SWEEP);
+        if !counted.contains_key(tenant) {
+            counted
+                .insert(tenant.clone(), (self.with_uploads(tenant, |uploads| uploads.bytes()).await?, Instant::now()));
+        }
+        let Some((bytes, _)) = counted.get_mut(tenant).filter(|(bytes, _)| bytes + more <= most) else {
+            let words = format!(
+                "the uploads of tenant {tenant} within a day would be more than {} (node_disk_bytes)",
+                fabric::human::bytes(most)
+            );
+            return Err(Failure::new(fabric::codes::QUOTA, words).hint("have the limit raised"));
+        };
+        *bytes += more;
+        Ok(())
+    }
+
     async fn keep_here(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
+        self.count_upload(tenant, (content.len() as u64).next_multiple_of(4_096)).await?;
         self.with_uploads(tenant, move |uploads| uploads.put(&content)).await?.map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull => Failure::new(NO_ROOM, "the disk of the node has no room for these files"),
             _ => Failure::internal(format!("a chunk cannot be written: {error}")),

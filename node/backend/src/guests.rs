@@ -9,7 +9,6 @@ use fabric::rpc::Kind;
 use fabric::transport::{Class, Stream, StreamRequest};
 use netvirt::proxy::{self, Patience};
 use smartnode_api::backend::Backend;
-use smartnode_api::failure::Failure;
 use smartnode_api::inside::{self, Knows};
 use smartnode_machines::secrets;
 use smartnode_machines::tokens::service_of;
@@ -22,30 +21,33 @@ use tokio::task::JoinSet;
 
 use crate::NodeBackend;
 
-/// A connection of a program in a machine to the API, forwarded to another node.
+/// A connection of a program in a machine to the API, forwarded to another node. Its header is the tenant of its network.
 pub const GUEST: Kind = 367;
 /// Time-out for opening it on the other node.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves a connection on this node.
-async fn serve<S>(backend: &NodeBackend, stream: S)
+/// Serves a connection from a network of `tenant` on this node. Nodes of version 0.3 name no tenant.
+async fn serve<S>(backend: &NodeBackend, tenant: Vec<u8>, stream: S)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let ledger = backend.cluster.ledger.clone();
     let backend: Arc<dyn Backend> = Arc::new(backend.clone());
-    let knows: Knows = Box::new(move |token| ledger.read(|state| service_of(state, token)).map_err(Failure::from));
+    let knows: Knows = Box::new(move |token| {
+        let is_at_home = tenant.is_empty() || token.split('.').next().is_some_and(|own| own.as_bytes() == tenant);
+        Ok(ledger.read(|state| service_of(state, if is_at_home { token } else { "" }))?)
+    });
     inside::serve(backend, knows, stream).await;
 }
 
 /// A stream to a voter, since voters have the CA's key. None if no voter can be reached.
-async fn lead(cluster: &Cluster) -> Option<Stream> {
+async fn lead(cluster: &Cluster, tenant: &str) -> Option<Stream> {
     let alive = cluster.membership.active();
     let mut voters = cluster.ledger.status().voters;
     voters.retain(|voter| *voter != cluster.me);
     voters.sort_by_key(|voter| !alive.contains_key(voter));
     for voter in voters {
-        let opened = cluster.transport.open(voter, Class::Session, GUEST, Vec::new(), OPEN_TIMEOUT).await;
+        let opened = cluster.transport.open(voter, Class::Session, GUEST, tenant.into(), OPEN_TIMEOUT).await;
         if let Ok(stream) = opened {
             return Some(stream);
         }
@@ -56,11 +58,12 @@ async fn lead(cluster: &Cluster) -> Option<Stream> {
 async fn welcome(backend: NodeBackend, guest: Guest) {
     // The connection counts against the limit of its network until it is served.
     let (stream, _place) = (guest.stream, guest.place);
-    let led = if secrets::check_key(&backend.cluster).is_ok() { None } else { lead(&backend.cluster).await };
+    let led =
+        if secrets::check_key(&backend.cluster).is_ok() { None } else { lead(&backend.cluster, &guest.tenant).await };
     match led {
         // An error is no failure here: either end may break the connection at any time.
         Some(there) => drop(proxy::join(stream, there, Patience::DEFAULT).await),
-        None => serve(&backend, stream).await,
+        None => serve(&backend, guest.tenant.into(), stream).await,
     }
 }
 
@@ -84,7 +87,8 @@ pub async fn run(backend: NodeBackend) {
 /// Serves [`GUEST`].
 pub async fn serve_led(starting: Starting<NodeBackend>, request: StreamRequest) {
     let able = started(&starting).and_then(|backend| secrets::check_key(&backend.cluster).map(|()| backend));
+    let tenant = request.header.to_vec();
     if let Some((stream, backend)) = accept(request, able).await {
-        serve(&backend, stream).await;
+        serve(&backend, tenant, stream).await;
     }
 }

@@ -150,17 +150,20 @@ impl NodeBackend {
         Ok(self.cluster.ledger.read(|state| state.check_level(&command))?)
     }
 
-    /// The registries that a caller may have a node ask: operators any, others only those that other hosts reach, too.
+    /// The registries that a caller may have a node ask: operators any, others those that are open to the tenant.
     ///
     /// # Errors
     /// `denied` when that of the reference is not among them.
-    fn reach_of(&self, caller: &Caller, reference: &Reference) -> Result<Reach> {
-        let reach = if caller.rights == Rights::Operator { Reach::Any } else { Reach::Others };
-        if reach.allows(&reference.host()) {
+    fn reach_of(&self, caller: &Caller, tenant: &Name, reference: &Reference) -> Result<Reach> {
+        let reach = if caller.rights == Rights::Operator { Reach::Any } else { self.reach_of_tenant(tenant) };
+        let judge = if reference.address().starts_with("http://") { reach.without_tls() } else { reach.clone() };
+        if judge.allows(&reference.host()) {
             return Ok(reach);
         }
-        let words = format!("only operators may use the registry {}, which is a node's own", reference.registry());
-        Err(Failure::denied(words).hint("name a registry that others reach, too"))
+        let words = format!("the registry {} is not open to tenant {tenant}", reference.registry());
+        let hint =
+            format!("name a public one with TLS, or ask an operator: smartnode tenant update {tenant} --reach SUBNET");
+        Err(Failure::denied(words).hint(hint))
     }
 
     /// Images that a tenant has pulled or been given. Of others it gets nothing, though they are on the same nodes.
@@ -236,14 +239,17 @@ impl NodeBackend {
         had.is_ok_and(|had| had.origin.is_some_and(|had| had.manifest == fresh.manifest))
     }
 
-    /// The named nodes or, if none are named, all live nodes that run machines.
-    fn nodes_for_images(&self, named: &[String]) -> Result<Vec<NodeId>> {
+    /// The named nodes or, if none are named, all live nodes that run machines of the tenant and get its images without one.
+    fn nodes_for_images(&self, tenant: &Name, named: &[String]) -> Result<Vec<NodeId>> {
         if !named.is_empty() {
             return named.iter().map(|node| views::find_node(&self.cluster, node).map(|node| node.id)).collect();
         }
         let alive = self.cluster.membership.active();
         Ok(self.cluster.ledger.read(|state| {
-            let able = state.nodes.values().filter(|node| node.capacity.memory_bytes > 0).map(|node| node.id);
+            let is_guarded = state.bounds_of(tenant).is_some_and(|bounds| bounds.is_guarded);
+            let able =
+                state.nodes.values().filter(|node| node.capacity.memory_bytes > 0 && state.is_for(node.id, tenant));
+            let able = able.filter(|node| !is_guarded || node.role == fabric::model::Role::Voter).map(|node| node.id);
             able.filter(|node| *node == self.cluster.me || alive.contains_key(node)).collect()
         }))
     }
@@ -352,7 +358,7 @@ impl ImageBackend for NodeBackend {
             return Err(Refusal::new("invalid", words).field("reference", "").hint("name what to pull").into());
         }
         let reference = reference(&text)?;
-        let reach = self.reach_of(&write.caller, &reference)?;
+        let reach = self.reach_of(&write.caller, tenant, &reference)?;
         if !write.caller.services.is_empty()
             && !may_name(name, &reference, self.image_record(tenant, name).ok().as_ref())
         {
@@ -382,7 +388,7 @@ impl ImageBackend for NodeBackend {
             return Err(Refusal::new("conflict", words).hint("smartnode image pull").into());
         }
         let reference = reference(&record.source.reference)?;
-        let reach = self.reach_of(&read.caller, &reference)?;
+        let reach = self.reach_of(&read.caller, tenant, &reference)?;
         let pull = Pull { reference, credentials: credentials(login), platform: None, reach, own: None };
         let moved = self.hosting.images.newest(pull).await? != record.source.named;
         Ok(types::Image { update_available: Some(moved), ..record.into() })
@@ -395,7 +401,7 @@ impl ImageBackend for NodeBackend {
         name: &Name,
         nodes: Vec<String>,
     ) -> Result<OperationView> {
-        let (digest, nodes) = (self.image_record(tenant, name)?.digest, self.nodes_for_images(&nodes)?);
+        let (digest, nodes) = (self.image_record(tenant, name)?.digest, self.nodes_for_images(tenant, &nodes)?);
         let backend = self.clone();
         self.begin((write, None), ("prefetch", Some(tenant), name.as_str()), move |progress| async move {
             let spread = tokio::select! {

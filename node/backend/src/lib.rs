@@ -4,6 +4,7 @@
 //! for in parallel, with a time-out. Writes go to the leader and answer once they are committed.
 
 mod access;
+pub mod audit;
 pub mod backup;
 mod backups;
 pub mod chunks;
@@ -11,6 +12,7 @@ mod cluster;
 mod default_network;
 mod deployments;
 mod disks;
+pub mod domains;
 mod doors;
 mod flows;
 pub mod guests;
@@ -32,6 +34,7 @@ mod status;
 mod streams;
 mod views;
 mod volumes;
+mod walls;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -40,6 +43,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::ids::NodeId;
 use fabric::model::{AccessRole, Name, Role};
+use fabric::shares::Pace;
 use futures_util::stream::BoxStream;
 use raft_store::command::{Actor, Command, Deploy, DeployAsk, DeploymentKey, Envelope, Outcome, Turn};
 use raft_store::ledger::{Applied, LedgerError};
@@ -60,6 +64,9 @@ const COPY_AGE: Duration = Duration::from_secs(1);
 /// Time-out for fetching that copy.
 const COPY_PATIENCE: Duration = Duration::from_millis(500);
 
+/// A tenant may make its writes of this long at once. Further ones wait, for as long at most.
+const WRITE_BURST: Duration = Duration::from_secs(20);
+
 /// The node as its admin port uses it. Cheap to clone.
 #[derive(Clone)]
 pub struct NodeBackend {
@@ -71,13 +78,17 @@ pub struct NodeBackend {
     token: Arc<crate::local_token::CachedToken>,
     /// The order that all writes are for, and the turn of this node in it.
     turn: Option<(DeploymentKey, Turn)>,
+    /// The rate of writes by tenant.
+    writes: Arc<Pace<Name>>,
+    uploaded: Arc<chunks::Uploaded>,
 }
 
 impl NodeBackend {
     /// Over a started node; `changes` grows with everything that a waiting client could wait for.
     pub fn new(context: Arc<Context>, traffic: Arc<traffic::Context>, changes: watch::Receiver<u64>) -> Self {
         let (cluster, hosting) = (context.cluster.clone(), context.hosting.clone());
-        NodeBackend { cluster, hosting, context, traffic, changes, token: Arc::default(), turn: None }
+        let (writes, token, uploaded) = (Arc::new(Pace::new(WRITE_BURST, WRITE_BURST)), Arc::default(), Arc::default());
+        NodeBackend { cluster, hosting, context, traffic, changes, token, turn: None, writes, uploaded }
     }
 
     fn actor(&self, caller: &Caller) -> Result<Actor> {
@@ -90,7 +101,9 @@ impl NodeBackend {
             Rights::Node(node) if *node == self.cluster.me => None,
             Rights::Node(_) => return Err(Failure::denied("these rights are another node's")),
         };
-        Ok(Actor { node: self.cluster.me, subject: caller.subject.clone(), tenant })
+        let subject =
+            caller.from.map_or_else(|| caller.subject.clone(), |from| format!("{} from {from}", caller.subject));
+        Ok(Actor { node: self.cluster.me, subject, tenant })
     }
 
     /// One ledger write for a client.
@@ -104,6 +117,7 @@ impl NodeBackend {
         if write.dry_run {
             return self.rehearse(actor, command);
         }
+        self.turn_to_write(&write.caller).await?;
         let leaving = self.until_free(&actor, write.idempotency, &command).await;
         let (at_ms, asked) = (self.cluster.now_ms(), command.clone());
         let envelope = Envelope { actor: actor.clone(), idempotency: None, at_ms, command: asked };
@@ -156,6 +170,7 @@ impl NodeBackend {
         (kind, tenant, subject): (&str, Option<&Name>, &str),
         work: impl FnOnce(Progress) -> Work,
     ) -> Result<OperationView> {
+        self.check_operations(&write.caller)?;
         let request = request.filter(|_| !write.dry_run);
         let progress = match self.context.operations.begin_once(request, kind, tenant.cloned(), subject)? {
             Begun::New(progress) => progress,

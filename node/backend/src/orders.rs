@@ -46,13 +46,14 @@ struct Task {
     tenant: Option<Name>,
     role: String,
     token: Option<TokenId>,
+    from: Option<std::net::IpAddr>,
 }
 
 impl Task {
     fn caller(&self) -> Result<Caller> {
         let role = self.role.parse::<AccessRole>().map_err(|_| Failure::internal("the order has an unknown role"))?;
         let rights = self.tenant.clone().map_or(Rights::Operator, Rights::Tenant);
-        Ok(Caller { role, token: self.token, ..Caller::new(self.subject.clone(), rights) })
+        Ok(Caller { role, token: self.token, from: self.from, ..Caller::new(self.subject.clone(), rights) })
     }
 }
 
@@ -113,7 +114,8 @@ impl NodeBackend {
         let removes = matches!(order, Order::Down(_));
         let (subject, role, token) = (caller.subject.clone(), caller.role.to_string(), caller.token);
         let (tenant, patience_ms) = (self.actor(caller)?.tenant, patience.as_millis() as u64);
-        let task = pack(&Task { order, patience_ms, subject, tenant, role, token });
+        let task = pack(&Task { order, patience_ms, subject, tenant, role, token, from: caller.from });
+        self.check_operations(caller)?;
         let id = self.order_id(write, &key).unwrap_or_else(|| self.context.operations.draw_id());
         // Its caretaker must find it here as soon as the ledger has it.
         let progress = self.context.operations.begin_as(id, kind, key.tenant.clone(), &key.name)?;

@@ -10,6 +10,7 @@ use fabric::rpc::Refusal;
 use fabric::transport::Class;
 use fabric::wire;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use raft_store::command::Entrance;
 use raft_store::ledger::Part;
 use raft_store::state::State;
 use smartnode_api::backend::*;
@@ -59,6 +60,12 @@ impl NodeBackend {
     async fn open_session(&self, read: &Read, tenant: &Name, name: &Name, request: Request) -> Result<Duplex> {
         self.fresh(read).await?;
         let (record, owner) = self.owned(tenant, name)?;
+        let by = match request {
+            Request::Console => Entrance::Console,
+            Request::Files(_) => Entrance::Copy,
+            _ => Entrance::Exec,
+        };
+        self.enter(&read.caller, &record, by).await?;
         let opened = sessions::open(&self.context, owner, record.id, request).await;
         opened.map_err(|error| named(error, &record))
     }
@@ -103,6 +110,7 @@ impl StreamBackend for NodeBackend {
     async fn connect(&self, read: &Read, tenant: &Name, name: &Name, port: u16) -> Result<Duplex> {
         self.fresh(read).await?;
         let (record, owner) = self.owned(tenant, name)?;
+        self.enter(&read.caller, &record, Entrance::Forward).await?;
         if owner == self.cluster.me {
             let connected = self.hosting.runtime.connect(record.id, port).await;
             return Ok(Box::new(connected.map_err(|error| named(error, &record))?));
@@ -137,7 +145,10 @@ impl StreamBackend for NodeBackend {
         let mut reading =
             EventReader { cluster, events: ring, merge: Merge::new(cursor), ledger, local, follow, ended: false };
         reading.read()?;
-        Ok(stream::unfold(reading, next_event).boxed())
+        // Root of a worker has rights in no tenant, and sees what happens to the machines of its node.
+        let is_worker = self.cluster.role == fabric::model::Role::Worker;
+        let shown = move |view: EventView| EventView { tenant: view.tenant.filter(|_| !is_worker), ..view };
+        Ok(stream::unfold(reading, next_event).map(move |event| event.map(shown)).boxed())
     }
 }
 

@@ -12,6 +12,7 @@
 //! [`places`] stores backups in the directories and buckets that volumes are backed up to. A backup has no disks of
 //! machines, and nothing that nodes record about themselves.
 
+pub mod audit;
 pub mod places;
 
 use std::collections::BTreeSet;

@@ -8,12 +8,14 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 
 use super::app::{AppCommand, AppServerArgs};
+use super::audit::AuditCommand;
 use super::backup::{BackupArgs, RestoreArgs};
 use super::cluster::{LeaveArgs, StatusArgs, StopArgs};
 use super::compose;
 use super::daemon::{InitArgs, JoinArgs, StartArgs};
 use super::debug::DebugCommand;
 use super::disk::DiskCommand;
+use super::domain::DomainCommand;
 use super::door::{CertificateCommand, DoorCommand};
 use super::flags::Global;
 use super::image::ImageCommand;
@@ -135,6 +137,9 @@ pub enum Command {
     /// Show the domains by which front doors lead HTTP and HTTPS to machines
     #[command(subcommand, visible_alias = "ingress")]
     Door(DoorCommand),
+    /// Manage the domains that a tenant owns
+    #[command(subcommand)]
+    Domain(DomainCommand),
     /// Manage certificates of domains
     #[command(subcommand)]
     Certificate(CertificateCommand),
@@ -153,6 +158,9 @@ pub enum Command {
     CanI(CanIArgs),
     /// Show what has happened in the cluster
     Events(EventsArgs),
+    /// Export who has asked for what, and check such an export
+    #[command(subcommand)]
+    Audit(AuditCommand),
     /// Find out what is wrong with this host, its daemon or the cluster, and what to do about it
     Doctor,
     /// Collect what helps to find the cause of a problem

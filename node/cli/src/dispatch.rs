@@ -47,6 +47,7 @@ pub fn dispatch(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
         Command::Unit(unit) => unit::run(unit, &cli.global).map(|()| 0),
         Command::Context(command) => here(login::run(&cli.global, command)).map(|()| 0),
         Command::Config(config) => compose::config(&cli.global, &config).map(|()| 0),
+        Command::Audit(command) => here(super::audit::run(&cli.global, command)).map(|()| 0),
         Command::Doctor => here(doctor::command::run(&cli.global)),
         Command::Debug(debug) => here(debug::run(&cli.global, debug)).map(|()| 0),
         Command::Restore(restore) => here(backup::restore(&cli.global, restore, daemon.restore)).map(|()| 0),
@@ -160,6 +161,7 @@ pub async fn client(mut session: Session, command: Command) -> Result<u8, CliErr
         Command::Service(service) => service::run(session, service).await,
         Command::Disk(disk) => disk::run(session, disk).await,
         Command::Door(door) => door::run(session, door).await,
+        Command::Domain(command) => super::domain::run(session, command).await,
         Command::Certificate(certificate) => door::certificate(session, certificate).await,
         Command::Network(network) => network::run(session, network).await,
         Command::Secret(secret) => secret::run(session, secret).await,
@@ -169,7 +171,7 @@ pub async fn client(mut session: Session, command: Command) -> Result<u8, CliErr
         Command::Backup(backup) => backup::run(session, backup).await,
         Command::Init(_) | Command::Join(_) | Command::Start(_) | Command::Exec(_) | Command::Config(_) => Ok(()),
         Command::Version | Command::Completion { .. } | Command::Unit(_) | Command::Context(_) => Ok(()),
-        Command::Doctor | Command::Debug(_) | Command::Restore(_) => Ok(()),
+        Command::Audit(_) | Command::Doctor | Command::Debug(_) | Command::Restore(_) => Ok(()),
         Command::Demo { .. } | Command::CounterServer { .. } | Command::Manual { .. } | Command::AppServer(_) => Ok(()),
     }?;
     Ok(0)

@@ -8,6 +8,7 @@
 //! (`flags`, `session`, `output`, `progress`, `lists`, `files`, `stdin`) import no command.
 
 mod app;
+mod audit;
 mod backup;
 mod changes;
 mod cluster;
@@ -21,6 +22,7 @@ pub mod demo;
 mod disk;
 mod dispatch;
 mod doctor;
+mod domain;
 mod door;
 mod environment;
 mod files;

@@ -8,7 +8,7 @@ use fabric::human;
 use serde_json::json;
 use smartnode_api::client::segment;
 use smartnode_api::types::{Answer, BalanceNodes, Node, Operation, Pressure};
-use smartnode_settings::error::CliError;
+use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
 use super::flags::ListArgs;
@@ -36,6 +36,14 @@ pub enum NodeCommand {
     Uncordon(NodeName),
     /// Cordon a node, and move all its machines and volumes away; --dry-run says where they would go
     Drain(NodeName),
+    /// Have a node run the machines of one tenant alone, and these on no other nodes: node dedicate n4 --tenant acme
+    Dedicate {
+        /// Name or id of the node.
+        node: String,
+        /// Give it back to all tenants
+        #[arg(long)]
+        end: bool,
+    },
     /// Even out the nodes: move machines from full nodes to empty ones; nothing moves while they are nearly even
     Balance(BalanceArgs),
     /// Remove a node from the cluster for good; its certificate becomes void everywhere
@@ -47,6 +55,21 @@ pub enum NodeCommand {
         #[arg(long)]
         force: bool,
     },
+}
+
+async fn dedicate(session: &mut Session, node: &str, end: bool) -> Result<(), CliError> {
+    let tenant = session.global.tenant.clone().filter(|_| !end);
+    let words = match (&tenant, end) {
+        (Some(tenant), _) => {
+            format!("{node} is for tenant {tenant} alone; machines stay where they are until they are moved")
+        }
+        (None, true) => format!("{node} is for all tenants"),
+        (None, false) => {
+            return Err(CliError::new(Exit::Usage, "no tenant was named").hint("add --tenant NAME, or --end"));
+        }
+    };
+    session.write_only(Method::PUT, &path(node, "/tenant"), &smartnode_api::types::DedicateNode { tenant }).await?;
+    session.say_done(&words)
 }
 
 /// `node balance`.
@@ -180,6 +203,7 @@ pub async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliE
             let operation: Operation = session.write(Method::POST, &path(&args.node, "/drain"), &none).await?;
             moving::finish(session, operation).await
         }
+        NodeCommand::Dedicate { node, end } => dedicate(session, &node, end).await,
         NodeCommand::Balance(BalanceArgs { auto: None }) => moving::balance(session).await,
         NodeCommand::Balance(BalanceArgs { auto: Some(wanted) }) => {
             let set: BalanceNodes = session.write(Method::PUT, "/v1/balance", &wanted).await?;

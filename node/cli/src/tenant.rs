@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
+use fabric::model::Bound;
 use serde_json::{Value, json};
 use smartnode_api::client::segment;
 use smartnode_api::types::{Answer, Tenant, UpdateTenant};
@@ -31,7 +32,7 @@ pub enum TenantCommand {
         #[command(flatten)]
         limits: LimitFlags,
     },
-    /// Change the limits of a tenant; what it has beyond them stays
+    /// Change the limits, ports or reach of a tenant; what it has beyond them stays
     Update {
         /// Name of the tenant.
         name: String,
@@ -59,6 +60,19 @@ fn number(text: &str) -> Result<OrNone<u32>, String> {
     or_none(text, |text| text.parse::<u32>().map_err(|_| "expected a number, or none".to_owned()))
 }
 
+/// A further limit. Its name may have dashes, and lack the word `bytes`.
+fn limit(text: &str) -> Result<(String, Option<u64>), String> {
+    let (name, most) = text.split_once('=').ok_or("expected NAME=MOST, such as services=500")?;
+    let name = name.trim().to_ascii_lowercase().replace('-', "_");
+    let bound = Bound::named(&name).or_else(|| Bound::named(&format!("{name}_bytes")));
+    let bound = bound.ok_or_else(|| format!("expected one of {}", Bound::ALL.map(|it| it.1).join(", ")))?;
+    let most = match bound.is_of_bytes() {
+        true => size(most.trim()).map_err(|error| error.to_string())?.0,
+        false => number(most.trim())?.0.map(u64::from),
+    };
+    Ok((bound.name().to_owned(), most))
+}
+
 /// What a tenant may have, together with the tenants below it.
 #[derive(Debug, Args)]
 pub struct LimitFlags {
@@ -74,9 +88,38 @@ pub struct LimitFlags {
     /// Most that the sizes of its volumes and snapshots add up to, with their copies, or none for no limit
     #[arg(long, value_name = "SIZE", value_parser = size)]
     volumes: Option<OrNone<u64>>,
+    /// A further limit, such as services=500, machine-disk=20GiB or traffic=none; tenant inspect names all (repeatable)
+    #[arg(long, value_name = "NAME=MOST", value_parser = limit)]
+    limit: Vec<(String, Option<u64>)>,
+    /// All ports that its tokens may publish, such as 8000-8099,192.0.2.7:443, or none
+    #[arg(long, value_name = "PORTS", value_delimiter = ',')]
+    ports: Option<Vec<String>>,
+    /// All private subnets that it may reach beside the nodes, such as 10.1.0.0/16, or none, or all
+    #[arg(long, value_name = "SUBNETS", value_delimiter = ',')]
+    reach: Option<Vec<String>>,
+    /// Whether the usual limits hold for it and private addresses are closed, as for every new tenant
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
+    guarded: Option<bool>,
 }
 
 impl LimitFlags {
+    /// What the flags change.
+    fn change(mut self) -> UpdateTenant {
+        let listed = |items: Vec<String>| {
+            let all =
+                items.iter().flat_map(|item| if item == "all" { vec!["0.0.0.0/0", "::/0"] } else { vec![item.trim()] });
+            all.filter(|item| *item != "none").map(str::to_owned).collect()
+        };
+        let (ports, reach) = (self.ports.take().map(listed), self.reach.take().map(listed));
+        UpdateTenant {
+            limits: self.limit.drain(..).collect(),
+            ports,
+            reach,
+            guarded: self.guarded,
+            quota: self.quota(),
+        }
+    }
+
     /// The quota fields for the given flags. Null removes a limit.
     fn quota(self) -> BTreeMap<String, Value> {
         let fields = [
@@ -132,7 +175,8 @@ impl Row for Tenant {
 fn beyond(tenant: &Tenant) -> Option<String> {
     let is_over = |share: &Share| share.most.is_some_and(|most| share.used > most);
     let over = shares(tenant).into_iter().filter(is_over).map(|share| format!("{} {}", share.of, share.text()));
-    let over = over.collect::<Vec<_>>().join(", ");
+    let further = tenant.walls.limits.iter().filter(|(_, it)| it.most.is_some_and(|most| it.used > Some(most)));
+    let over = over.chain(further.map(|(name, _)| name.clone())).collect::<Vec<_>>().join(", ");
     (!over.is_empty()).then(|| format!("{} uses more than that ({over}): it keeps it, and gets no more", tenant.name))
 }
 
@@ -145,13 +189,14 @@ pub async fn run(session: &mut Session, command: TenantCommand) -> Result<(), Cl
     let output = session.global.output;
     match command {
         TenantCommand::Create { name, parent, limits } => {
-            let body = json!({ "name": name, "parent": parent, "quota": limits.quota() });
+            let mut body = json!(limits.change());
+            (body["name"], body["parent"]) = (json!(name), json!(parent));
             let tenant: Tenant = session.write(Method::POST, "/v1/tenants", &body).await?;
             output::one(output, &tenant, &tenant.name, || format!("{}\n", tenant.name))
         }
         TenantCommand::Update { name, limits } => {
-            let body = UpdateTenant { quota: limits.quota() };
-            if body.quota.is_empty() {
+            let body = limits.change();
+            if body == UpdateTenant::default() {
                 return Err(
                     CliError::new(Exit::Usage, "nothing to change was named").hint("smartnode tenant update --help")
                 );
@@ -198,6 +243,9 @@ mod tests {
         assert_eq!(quota("x --memory none"), json!({"memory_bytes": null}));
         assert_eq!(quota("x"), json!({}));
         assert!(Typed::try_parse_from(["x", "--machines", "many"]).is_err());
+        let line = "x --limit machine-disk=1g --limit Services=none --ports 80,90-99 --reach none --guarded=false";
+        let all = json!({"limits": {"machine_disk_bytes": 1 << 30, "services": null}, "ports": ["80", "90-99"], "reach": [], "guarded": false});
+        assert_eq!(json!(Typed::try_parse_from(line.split(' ')).unwrap().limits.change()), all);
     }
 
     #[test]
@@ -207,6 +255,7 @@ mod tests {
             parent: None,
             quota: Quota { machines: Some(20), memory_bytes: Some(2 << 30), ..Quota::default() },
             used: Used { machines: 3, cpu_millis: 1_500, memory_bytes: 3 << 30, volume_bytes: 0 },
+            walls: Default::default(),
             created_ms: 0,
             revision: 1,
         };

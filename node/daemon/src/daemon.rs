@@ -84,7 +84,7 @@ async fn run_node(options: NodeOptions, start: Start) -> Result<(), CliError> {
     let seams = real::seams(&options.data_dir).map_err(|error| CliError::unusable(&options.data_dir, &error))?;
     let lock = once_free(|| lock(&options.data_dir)).await?;
     is_not_removed(&seams, &options)?;
-    let here = ThisHost::new(&options.data_dir).offering(options.core_millis);
+    let here = ThisHost::new(&options.data_dir).offering(options.core_millis).keeping(options.keep_memory);
     smartnode_machines::room::before_start(&here);
     // The ports are tried before the node joins: one that cannot listen must not be admitted.
     once_free(|| try_ports(&options)).await?;

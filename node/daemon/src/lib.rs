@@ -33,7 +33,7 @@ use smartnode_machines::lease::Lease;
 use smartnode_machines::moving::marker::Notes;
 use smartnode_machines::operations::Operations;
 use smartnode_machines::reconcile::held::Held;
-use smartnode_machines::{cleanup, copies, crashes, guard, moving, pool, reconcile, room, volumes};
+use smartnode_machines::{bounds, cleanup, copies, crashes, guard, moving, pool, reconcile, room, volumes};
 use smartnode_member::address::{self, Advertised};
 use smartnode_member::cluster::Cluster;
 use smartnode_member::host::Host;
@@ -283,6 +283,7 @@ impl Node {
         tasks.spawn(own::watch_host(cluster.clone(), hosting.clone(), seams.disk.clone()));
         tasks.spawn(news::run(context.clone()));
         tasks.spawn(pool::run(cluster.clone(), hosting.clone()));
+        tasks.spawn(bounds::run(cluster.clone(), hosting.clone()));
         tasks.spawn(trust::follow_trust(cluster.clone(), seams.disk.clone()));
         tasks.spawn(copies::keep(cluster.clone(), hosting.clone()));
         tasks.spawn(moving::driver::clear_reservations(context.clone()));
@@ -293,6 +294,8 @@ impl Node {
         tasks.spawn(guests::run(backend.clone()));
         tasks.spawn(orders::tend(backend.clone()));
         tasks.spawn(chunks::sweep(backend.clone()));
+        tasks.spawn(smartnode_backend::audit::keep(backend.clone()));
+        tasks.spawn(smartnode_backend::domains::watch(backend.clone()));
         tasks.spawn(renewal::renew_certificate(cluster.clone(), seams.disk.clone(), begun.credentials));
         tasks.spawn(announce::announce(cluster.clone(), lease.clone(), hosting.offered, begun.declared));
         tasks.spawn(peers::remember_peers(cluster.clone(), seams.disk.clone(), begun.file));

@@ -40,6 +40,7 @@ type Directory = (&'static str, fn(&str) -> bool);
 
 /// Directories of a node.
 const DIRECTORIES: &[Directory] = &[
+    (smartnode_backend::audit::DIRECTORY, |name| smartnode_backend::audit::FILES.contains(&name)),
     ("images", |name| images::store::DIRECTORIES.contains(&name)),
     ("machines", |name| first_word(name).parse::<MachineId>().is_ok()),
     ("quarantine", |name| first_word(name).parse::<MachineId>().is_ok()),

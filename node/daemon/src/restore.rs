@@ -127,7 +127,8 @@ async fn become_first(seams: &Seams, options: &NodeOptions, own: &Own, backup: &
     let key = NodeKey::generate(&*seams.entropy);
     let certificate = ca.issue(&key.public_key(), Role::Voter, now, CERTIFICATE_TTL);
     let credentials = Credentials::new(key.clone(), certificate, ca.cert_der().to_vec()).map_err(failed)?;
-    let capacity = offered(ThisHost::new(&options.data_dir).offering(options.core_millis).total());
+    let capacity =
+        offered(ThisHost::new(&options.data_dir).offering(options.core_millis).keeping(options.keep_memory).total());
     let founder = own.record(&key, capacity, now.as_millis() as u64);
     let begun = raft_store::ledger::restore(seams, backup.state.clone(), backup.header.term, &founder).await;
     let mut trust = Trust::new(backup.state.cas.values().map(|ca| ca.cert_der.clone())).map_err(failed)?;

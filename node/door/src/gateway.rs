@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use fabric::shares::Shares;
+
 use crate::body::{Progress, Reply, Upload};
 use crate::choice::{choose, is_meant};
 use crate::clients::{Clients, Guest};
@@ -46,6 +48,8 @@ pub struct Gateway {
     pub(crate) trusted: TrustedProxies,
     pub(crate) clients: Clients,
     pub(crate) pool: Pool,
+    /// Requests that wait for their answers, by tenant.
+    pub(crate) waiting: Arc<Shares<Arc<str>>>,
     /// Counts requests, so that machines take turns.
     pub(crate) turn: AtomicUsize,
     /// Counts machines that became ready while requests waited for them.
@@ -163,6 +167,9 @@ impl Gateway {
         if let Some(answer) = aside(scheme, asked, site, https, &request) {
             return unread(request, answer);
         }
+        let Some(_share) = self.waiting.take(&site.tenant) else {
+            return unread(request, pages::page(StatusCode::SERVICE_UNAVAILABLE));
+        };
         let origin = Origin { client: guest.address, scheme, authority: &asked.authority };
         match guest.ask() {
             Some(_asking) => self.pass(&guest, origin, asked, request).await,

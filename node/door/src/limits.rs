@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Connections of all clients together.
+/// Connections of all clients together, and requests that wait for answers. Of these a tenant gets half of what others leave.
 pub const CONNECTIONS_MAX: usize = 16_384;
 /// Connections of one client: of an IPv4 address, or of an IPv6 network (the first 64 bits).
 pub const CONNECTIONS_OF_ONE_MAX: usize = 1_024;

@@ -46,6 +46,8 @@ pub struct Site {
     pub thumbprint: Option<String>,
     /// Counts its requests.
     pub measured: DomainMetrics,
+    /// Its tenant, whose domains share their places for requests.
+    pub tenant: Arc<str>,
 }
 
 impl Site {

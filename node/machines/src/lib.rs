@@ -5,6 +5,7 @@
 //! [`context`]. Decisions are pure functions, in the `mod.rs` of each folder; drivers beside them run the effects. Not
 //! in this package: choosing nodes for machines, and connecting clients to them.
 
+pub mod bounds;
 pub mod cleanup;
 pub mod context;
 pub mod copies;

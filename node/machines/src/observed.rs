@@ -167,7 +167,11 @@ impl<'a> Explainer<'a> {
             });
             status.reason = above_cap(status.memory_bytes, cap);
         }
-        if self.room.full && wanted(cluster, machine) {
+        if let Some(why) =
+            self.room.barred.get(&machine).filter(|_| status.state != MachineState::Running && wanted(cluster, machine))
+        {
+            (status.state, status.reason) = (MachineState::Stopped, Some(format!("over a limit: {why}")));
+        } else if self.room.full && wanted(cluster, machine) {
             without_room(status, &*hosting.host, self.room.holds(machine));
         }
     }

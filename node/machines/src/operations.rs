@@ -170,6 +170,25 @@ impl Operations {
         self.enter(&mut entries, (self.draw_id(), kind), tenant, subject, request).map(Begun::New)
     }
 
+    /// Refuses one more operation of a token whose tenants, `is_own`, have half of the places that are left for tokens.
+    ///
+    /// # Errors
+    /// `busy`.
+    pub fn check_share(&self, is_own: impl Fn(&Name) -> bool) -> Result<(), Refusal> {
+        let entries = self.entries();
+        let running: Vec<_> = entries
+            .values()
+            .filter(|it| it.view.state == OperationState::Running)
+            .map(|it| it.view.tenant.clone())
+            .collect();
+        drop(entries);
+        if running.iter().flatten().filter(|tenant| is_own(tenant)).count() + running.len() < OPERATIONS_MAX / 4 * 3 {
+            return Ok(());
+        }
+        Err(Refusal::new("busy", "the tenant has its full share of operations under way on this node")
+            .hint("wait for some to end"))
+    }
+
     /// The operation that a request began before.
     ///
     /// # Errors

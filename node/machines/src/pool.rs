@@ -1,57 +1,113 @@
-//! Chooses the machine that the kernel kills first when the host is out of memory.
+//! Memory and processes that all machines of a node share: caps them together, and chooses who pays when they run short.
 //!
-//! Machines may use more memory than their guarantee while others do not need it. When memory runs short, the kernel
-//! first reclaims pages, from machines above their guarantee before all others. If that is not enough, it kills a
-//! program: by default the largest one, whatever its guarantee. So this task marks the machine that is furthest above
-//! its guarantee.
+//! Machines may use more memory than their guarantee while others do not need it. When it runs short, the kernel first reclaims
+//! pages, from machines above their guarantee before all others. If that is not enough, it kills a program: by default the largest
+//! one. So each machine has a score that takes its guarantee off its size, and those above their guarantees are marked.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::ids::MachineId;
+use fabric::model::Name;
 use smartnode_member::cluster::{Cluster, pause};
-use smartnode_runtime::Observed;
+use smartnode_runtime::{Observed, Pool};
+use tokio::time::Instant;
 
 use super::hosting::Hosting;
+use crate::bounds::bar;
 
-/// Pause between two checks of the host's memory.
+/// Pause between two checks.
 const LOOK: Duration = Duration::from_secs(1);
 /// Memory is short when less is available than this part of what machines are offered, as a divisor.
 const SHORT_DIVISOR: u64 = 4;
+/// Scores, see [`smartnode_runtime::Runtime::expose`]: of a machine without a guarantee, of one above its guarantee while memory
+/// is short, and of the one that is furthest above.
+const USUAL: u32 = smartnode_runtime::limits::OOM_SCORE_ADJ as u32;
+const ABOVE: u32 = 900;
+const FIRST: u32 = 1_000;
+/// A machine that was stopped for its processes starts again after this.
+const BARRED: Duration = Duration::from_secs(60);
 
-/// Marks that machine as long as memory is short, until the node stops.
+/// Looks after both until the node stops.
 pub async fn run(cluster: Cluster, hosting: Hosting) {
-    let mut named = None;
+    let (offered, mut changes) = (hosting.offered.memory_bytes, hosting.runtime.watch());
+    let (mut given, mut barred, mut was_short) = (BTreeMap::new(), BTreeMap::<MachineId, Instant>::new(), true);
     loop {
-        let available = hosting.host.usage().memory_available_bytes;
-        let short = available > 0 && available < hosting.offered.memory_bytes / SHORT_DIVISOR;
-        let first = match short {
-            true => furthest(&hosting.runtime.list().await.unwrap_or_default()),
-            false => None,
-        };
-        for (machine, ends_first) in [(named.filter(|_| named != first), false), (first, true)] {
-            // A failure does not matter: the machine may have ended meanwhile.
-            if let Some(machine) = machine
-                && let Err(error) = hosting.runtime.expose(machine, ends_first).await
+        let pool = hosting.runtime.pool(offered).unwrap_or_default();
+        let of_host = Some(hosting.host.usage().memory_available_bytes).filter(|bytes| *bytes > 0);
+        let available = offered.saturating_sub(pool.memory_bytes).min(of_host.unwrap_or(u64::MAX));
+        let (is_short, is_crowded) =
+            (available < offered / SHORT_DIVISOR, pool.processes > pool.processes_max / 10 * 9);
+        if is_short || was_short || is_crowded || changes.has_changed().unwrap_or(false) {
+            changes.mark_unchanged();
+            let mut up = hosting.runtime.list().await.unwrap_or_default();
+            up.retain(Observed::is_up);
+            give(&hosting, &up, &scores(&up, offered, is_short), &mut given).await;
+            let is_ending = up.iter().any(|machine| barred.contains_key(&machine.id));
+            if let Some(machine) = (is_crowded && !is_ending).then(|| crowding(&cluster, &hosting, &up, pool)).flatten()
             {
-                tracing::debug!(machine = %machine.short(), %error, "its place when memory runs out was not set");
+                let why = "its tenant has most processes on a node that runs out of them; it starts again in a minute";
+                bar(&cluster, &hosting, machine, Some(why.to_owned()));
+                barred.insert(machine, Instant::now());
             }
         }
-        named = first;
+        barred
+            .extract_if(.., |_, since| since.elapsed() > BARRED)
+            .for_each(|(machine, _)| bar(&cluster, &hosting, machine, None));
+        was_short = is_short;
         if !pause(&cluster, LOOK).await {
             return;
         }
     }
 }
 
-/// The machine that is furthest above its guaranteed memory, if any is.
-fn furthest(observed: &[Observed]) -> Option<MachineId> {
-    let borrowed = |machine: &Observed| {
-        let guaranteed = machine.limits?.resources.memory_bytes;
-        let above = machine.status.memory_bytes.checked_sub(guaranteed).filter(|above| *above > 0)?;
-        Some((above, machine.id))
+/// Gives machines the scores that they lack. `given` has those from before, each with the process that the machine had then.
+async fn give(
+    hosting: &Hosting,
+    up: &[Observed],
+    scores: &BTreeMap<MachineId, u32>,
+    given: &mut BTreeMap<MachineId, (u32, Option<u32>)>,
+) {
+    given.retain(|machine, _| scores.contains_key(machine));
+    for (machine, score) in up.iter().filter_map(|machine| Some((machine, *scores.get(&machine.id)?))) {
+        let wanted = (score, machine.status.pid);
+        // A failure does not matter: the machine may have ended meanwhile.
+        if given.insert(machine.id, wanted) != Some(wanted)
+            && let Err(error) = hosting.runtime.expose(machine.id, score).await
+        {
+            tracing::debug!(machine = %machine.id.short(), %error, "its place when memory runs out was not set");
+        }
+    }
+}
+
+/// The scores of machines that share `offered` bytes.
+fn scores(up: &[Observed], offered: u64, is_short: bool) -> BTreeMap<MachineId, u32> {
+    let guaranteed = |machine: &Observed| machine.limits.map_or(0, |limits| limits.resources.memory_bytes);
+    let borrowed = |machine: &Observed| machine.status.memory_bytes.saturating_sub(guaranteed(machine));
+    let most = up.iter().map(borrowed).max().unwrap_or(0);
+    let score = |machine: &Observed| match borrowed(machine) {
+        bytes if is_short && bytes > 0 && bytes == most => FIRST,
+        bytes if is_short && bytes > 0 => ABOVE,
+        _ => USUAL - (guaranteed(machine).saturating_mul(1_000) / offered.max(1)).min(u64::from(USUAL) - 1) as u32,
     };
-    let up = observed.iter().filter(|machine| machine.is_up());
-    up.filter_map(borrowed).max().map(|(_, machine)| machine)
+    up.iter().map(|machine| (machine.id, score(machine))).collect()
+}
+
+/// The machine with most processes of the guarded tenant that has most, if that has more than an even share of them.
+fn crowding(cluster: &Cluster, hosting: &Hosting, up: &[Observed], pool: Pool) -> Option<MachineId> {
+    let mut tenants: BTreeMap<(Name, bool), Vec<(u64, MachineId)>> = BTreeMap::new();
+    for machine in up {
+        let Some(tenant) = cluster.ledger.read(|state| state.machines.get(&machine.id).map(|it| it.tenant.clone()))
+        else {
+            continue;
+        };
+        let whose = cluster.ledger.bounds_of(&tenant).map_or((tenant, false), |bounds| (bounds.top, bounds.is_guarded));
+        tenants.entry(whose).or_default().push((hosting.runtime.processes(machine.id), machine.id));
+    }
+    let share = pool.processes_max / tenants.len().max(2) as u64;
+    let guarded = tenants.iter().filter(|((_, is_guarded), _)| *is_guarded).map(|(_, machines)| machines);
+    let (sum, machines) = guarded.map(|all| (all.iter().map(|(count, _)| count).sum::<u64>(), all)).max()?;
+    machines.iter().max().map(|(_, machine)| *machine).filter(|_| sum > share)
 }
 
 #[cfg(test)]
@@ -71,11 +127,10 @@ mod tests {
     }
 
     #[test]
-    fn who_has_borrowed_most_gives_it_back_first() {
-        let (large, greedy) = (machine(1, 4_096, 4_200), machine(2, 64, 900));
-        assert_eq!(furthest(&[large.clone(), greedy.clone(), machine(3, 512, 100)]), Some(greedy.id));
-        let down = Observed { status: fixtures::status(greedy.id, MachineState::Stopped), ..greedy.clone() };
-        assert_eq!(furthest(&[large.clone(), down]), Some(large.id));
-        assert_eq!(furthest(&[Observed { limits: None, ..greedy }, machine(3, 512, 100)]), None);
+    fn who_has_borrowed_most_gives_it_back_first_and_a_guarantee_protects() {
+        let all = [machine(1, 4_096, 4_000), machine(2, 64, 900), machine(3, 512, 600), machine(4, 64, 10)];
+        let of = |is_short| scores(&all, 8 << 30, is_short).into_values().collect::<Vec<_>>();
+        assert_eq!(of(true), [200, FIRST, ABOVE, 693]);
+        assert_eq!(of(false), [200, 693, 638, 693]);
     }
 }

@@ -5,15 +5,16 @@ use std::collections::BTreeMap;
 use fabric::events::{Events, Happening};
 use fabric::human;
 use fabric::ids::MachineId;
-use fabric::model::MachineRecord;
+use fabric::model::{MachineRecord, Name};
 use smartnode_member::cluster::Cluster;
 use smartnode_member::host::Host;
-use smartnode_member::room::{Look, Step, decide, is_full, largest};
+use smartnode_member::room::{Look, Step, Taker, decide, is_full, largest, to_blame};
 use smartnode_runtime::Observed;
 use smartnode_settings::limits::{DISK_LOOK, DISK_MEASURE_REST};
 use smartnode_storage::space::{DiskSpace, marks};
 use tokio::time::Instant;
 
+use crate::bounds;
 use crate::hosting::Hosting;
 use crate::volumes::kept;
 
@@ -61,7 +62,7 @@ impl Keeper {
             true => Vec::new(),
             false => self.hosting.runtime.list().await.unwrap_or_default(),
         };
-        let stopping = observed.iter().any(|machine| room.holds(machine.id) && machine.is_up());
+        let stopping = observed.iter().any(|machine| room.held.contains(&machine.id) && machine.is_up());
         let look = Look { disk, reserve: self.hosting.host.has_reserve(), stopping };
         let step = decide(&room, &look);
         let full = is_full(&room, &look);
@@ -88,7 +89,7 @@ impl Keeper {
                 }
             }
             Step::Release => drop(self.reserve(0)),
-            Step::Stop => match self.to_blame(disk).await {
+            Step::Stop => match self.to_stop(disk, look.reserve).await {
                 Some(machine) => self.stop(machine, disk),
                 None => {
                     *rest = Some(Instant::now() + DISK_MEASURE_REST);
@@ -133,9 +134,34 @@ impl Keeper {
         written
     }
 
-    /// The running machine to stop: the one whose disk takes most. If no machine's disk is large enough to matter, the
-    /// one whose volumes take most.
-    async fn to_blame(&self, disk: DiskSpace) -> Option<MachineId> {
+    /// What each tenant at the top of a tree has here; `machines` are those that run, with their bytes.
+    fn takers(&self, machines: &BTreeMap<MachineId, u64>) -> Vec<Taker> {
+        let (ledger, held) = (&self.cluster.ledger, self.hosting.images.held());
+        let mut owned: Vec<(Name, Option<MachineId>, u64)> = Vec::new();
+        ledger.read(|state| {
+            let tenant = |id: &MachineId| state.machines.get(id).map(|record| record.tenant.clone());
+            owned.extend(machines.iter().filter_map(|(id, bytes)| Some((tenant(id)?, Some(*id), *bytes))));
+            let here = state.images.values().filter(|image| held.contains(&image.digest));
+            let once: BTreeMap<_, _> = here.map(|image| ((&image.tenant, image.digest), image.size_bytes)).collect();
+            owned.extend(once.into_iter().map(|((tenant, _), bytes)| (tenant.clone(), None, bytes)));
+        });
+        let mut takers: BTreeMap<Name, Taker> = BTreeMap::new();
+        for (tenant, machine, bytes) in owned {
+            let (top, share) = ledger.bounds_of(&tenant).map_or((tenant, None), |it| (it.top, it.node_disk_bytes));
+            let taker = takers.entry(top).or_default();
+            taker.share_bytes = taker.share_bytes.or(share);
+            match machine {
+                Some(machine) => _ = taker.machines.insert(machine, bytes),
+                None => taker.image_bytes = taker.image_bytes.saturating_add(bytes),
+            }
+        }
+        takers.into_values().collect()
+    }
+
+    /// The running machine to stop. A tenant above its share loses its largest one. Else it is the machine of the largest tenant
+    /// whose disk takes most, or if no disk is large enough to matter, whose volumes do. While there `is_reserve`, nobody pays
+    /// for a tenant that runs nothing here.
+    async fn to_stop(&self, disk: DiskSpace, is_reserve: bool) -> Option<MachineId> {
         let observed = self.hosting.runtime.list().await.ok()?;
         let mut layers = BTreeMap::new();
         for machine in observed.iter().filter(|machine| machine.is_up()).map(|machine: &Observed| machine.id) {
@@ -146,10 +172,21 @@ impl Keeper {
                 }
             }
         }
-        if let Some(machine) = largest(&layers, disk.total_bytes) {
-            return Some(machine);
+        let volumes = self.volume_bytes(&layers).await;
+        let both = layers.iter().map(|(id, bytes)| (*id, bytes + volumes.get(id).unwrap_or(&0))).collect();
+        let mut takers = self.takers(&both);
+        takers.retain(|taker| !taker.machines.is_empty() || (is_reserve && taker.is_above_share()));
+        let blamed = to_blame(&takers)?;
+        if blamed.is_above_share() {
+            return blamed.machines.iter().max_by_key(|(id, bytes)| (**bytes, **id)).map(|(id, _)| *id);
         }
-        largest(&self.volume_bytes(&layers).await, disk.total_bytes)
+        let first = |of: &dyn Fn(&MachineId) -> bool| {
+            let own = |all: &BTreeMap<MachineId, u64>| {
+                all.iter().filter(|(id, _)| of(id)).map(|(id, it)| (*id, *it)).collect()
+            };
+            largest(&own(&layers), disk.total_bytes).or_else(|| largest(&own(&volumes), disk.total_bytes))
+        };
+        first(&|id| blamed.machines.contains_key(id)).or_else(|| first(&|_| true))
     }
 
     /// Marks the machine: the reconciler stops it.
@@ -157,11 +194,7 @@ impl Keeper {
         self.hosting.room.send_modify(|room| {
             room.held.insert(machine);
         });
-        let name = self.cluster.ledger.read(|state| state.machines.get(&machine).map(|record| record.name.to_string()));
-        let name = name.unwrap_or_else(|| machine.short());
-        let message =
-            format!("{name} is stopped: its disk takes most on {}, where only {}", self.cluster.name, left(disk));
-        tracing::warn!("{message}");
-        self.events.record(Happening { kind: "machine-disk-full", subject: name, message, data: vec![] });
+        let why = format!("its disk takes most on {}, where only {}", self.cluster.name, left(disk));
+        self.events.record(Happening { kind: "machine-disk-full", ..bounds::stopped(&self.cluster, machine, &why) });
     }
 }

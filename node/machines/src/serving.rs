@@ -1,14 +1,18 @@
 //! Serves peers: the status of this node's machines, and streams into them.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::time::Duration;
 
-use fabric::model::{MachineRecord, PortKind, Publish};
+use fabric::ids::Digest;
+use fabric::model::{MachineRecord, Name, PortKind, Publish};
 use fabric::rpc::{Peer, Refusal};
 use fabric::transport::{Stream, StreamRequest, StreamRouter};
 use fabric::wire;
 use netvirt::limits::DRAIN;
 use netvirt::proxy::{self, Patience};
 use smartnode_member::asks::*;
+use smartnode_member::cluster::Cluster;
 use smartnode_member::details;
 use smartnode_member::streams::accept;
 use smartnode_runtime::{LogLine, LogQuery, LogSource};
@@ -19,6 +23,9 @@ use super::context::{Context, Starting, started};
 use super::sessions;
 use crate::observed::statuses;
 use crate::ports;
+
+/// How long a node tries to learn the newest placements before it refuses a worker an image.
+const CATCH_UP: Duration = Duration::from_secs(2);
 
 /// Serves streams into machines.
 pub fn register(streams: &mut StreamRouter, starting: &Starting) {
@@ -144,12 +151,39 @@ async fn pass_lines(to: &mut Stream, lines: &mut mpsc::Receiver<LogLine>) -> io:
     to.shutdown().await
 }
 
-/// Serves [`IMAGE`]: any member may have any image, since placement brings machines to every node.
+/// The images that a peer does not get: for a worker those that only guarded tenants have, unless it has a machine of one.
+async fn withheld(cluster: &Cluster, peer: Peer) -> BTreeSet<Digest> {
+    if operator(peer).is_ok() {
+        return BTreeSet::new();
+    }
+    let find = || {
+        let (had, needed): (BTreeSet<(Name, Digest)>, BTreeSet<Digest>) = cluster.ledger.read(|state| {
+            let named = state.images.values().map(|image| (image.tenant.clone(), image.digest));
+            let needed =
+                state.machines_on(peer.id).chain(state.machines_reserved_on(peer.id)).map(|machine| machine.image);
+            (named.chain(state.machines.values().map(|it| (it.tenant.clone(), it.image))).collect(), needed.collect())
+        });
+        let is_guarded =
+            |(tenant, _): &(Name, Digest)| cluster.ledger.bounds_of(tenant).is_some_and(|it| it.is_guarded);
+        let (guarded, open): (Vec<_>, Vec<_>) = had.into_iter().partition(is_guarded);
+        let free: BTreeSet<Digest> = open.into_iter().map(|(_, digest)| digest).chain(needed).collect();
+        guarded.into_iter().map(|(_, digest)| digest).filter(|digest| !free.contains(digest)).collect::<BTreeSet<_>>()
+    };
+    if find().is_empty() {
+        return BTreeSet::new();
+    }
+    // The worker may know of its machine before this node does.
+    let _ = tokio::time::timeout(CATCH_UP, cluster.ledger.linearizable()).await;
+    find()
+}
+
+/// Serves [`IMAGE`].
 async fn image(starting: Starting, request: StreamRequest) {
     match started(&starting) {
         Ok(context) => {
+            let peer = request.peer;
             if let Ok(stream) = request.accept().await {
-                context.hosting.images.serve(stream).await;
+                context.hosting.images.serve(stream, withheld(&context.cluster, peer).await).await;
             }
         }
         Err(refusal) => request.refuse(refusal).await,

@@ -81,17 +81,24 @@ pub struct ThisHost {
     /// Thousandths of each core that are offered: more than 1000 where machines seldom need all that they are
     /// guaranteed.
     core_millis: u32,
+    /// Memory that counts as if the host did not have it.
+    kept_bytes: u64,
 }
 
 impl ThisHost {
     /// Disk is measured where `data_dir` lies.
     pub fn new(data_dir: &std::path::Path) -> Self {
-        ThisHost { data_dir: data_dir.to_owned(), cores: cores(), core_millis: 1000 }
+        ThisHost { data_dir: data_dir.to_owned(), cores: cores(), core_millis: 1000, kept_bytes: 0 }
     }
 
     /// Sets how many thousandths of each core are offered.
     pub fn offering(self, core_millis: u32) -> Self {
         ThisHost { core_millis, ..self }
+    }
+
+    /// Sets how much memory is for other programs.
+    pub fn keeping(self, kept_bytes: u64) -> Self {
+        ThisHost { kept_bytes, ..self }
     }
 }
 
@@ -162,6 +169,7 @@ impl Host for ThisHost {
         let disk = nix::sys::statvfs::statvfs(&self.data_dir);
         let disk_bytes = disk.map_or(0, |fs| fs.blocks() * fs.fragment_size());
         let memory_bytes = meminfo(&proc_file("meminfo"), "MemTotal").unwrap_or(0);
+        let memory_bytes = memory_bytes.saturating_sub(self.kept_bytes).max(memory_bytes.min(RESERVE_BYTES_MIN));
         Capacity { cpu_millis: self.cores.saturating_mul(self.core_millis), memory_bytes, disk_bytes }
     }
 

@@ -1,10 +1,10 @@
 //! Disk space of the host: keeps machines from using up what the node itself needs.
 //!
-//! Machines share one file system with the node, and nothing limits how much each of them writes. So the node watches
+//! Machines share one file system with the node, and the kernel does not limit how much each of them writes. So the node watches
 //! the free space, and keeps a reserve: a file that it can give up. When little is left:
 //!
-//! 1. Nothing is started here, and no scheduler places machines here. The machine with the largest writable layer is
-//!    stopped.
+//! 1. Nothing is started here, and no scheduler places machines here. The largest machine of the tenant that is furthest
+//!    above its share is stopped.
 //! 2. Once that machine has ended, and cannot use the space up, the reserve is given up.
 //! 3. When even the reserve shrinks, a further machine is stopped.
 //!
@@ -12,8 +12,7 @@
 //! is given up before its layer takes space that the node needs, and its machine stays where it was. (The ledger has
 //! space of its own, in its file: `fabric::seams::real`.)
 //!
-//! This module decides, `smartnode_machines::room` acts, and the reconciler stops the machine. Single machines have no
-//! quotas.
+//! This module decides, `smartnode_machines::room` acts, and the reconciler stops the machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -31,6 +30,8 @@ pub struct Room {
     pub full: bool,
     /// Machines that were stopped for that, until there is enough space again.
     pub held: BTreeSet<MachineId>,
+    /// Machines that are kept down since they have taken too much, each with the reason.
+    pub barred: BTreeMap<MachineId, String>,
 }
 
 impl Room {
@@ -42,9 +43,9 @@ impl Room {
         Room { full: look.is_some_and(|look| is_full(&before, &look)), ..before }
     }
 
-    /// Whether the machine was stopped for lack of disk space.
+    /// Whether the node keeps the machine down.
     pub fn holds(&self, machine: MachineId) -> bool {
-        self.held.contains(&machine)
+        self.held.contains(&machine) || self.barred.contains_key(&machine)
     }
 
     /// Why nothing new is started on the node.
@@ -122,7 +123,7 @@ pub enum Step {
     Resume,
     /// There is enough space for a reserve: make it.
     Reserve,
-    /// Stop the machine with the largest writable layer. If there is none, give the reserve up.
+    /// Stop the machine that is to blame. If there is none, give the reserve up.
     Stop,
     /// Give the reserve up.
     Release,
@@ -162,6 +163,33 @@ pub fn largest(layers: &BTreeMap<MachineId, u64>, total: u64) -> Option<MachineI
     let worth = |bytes: u64| bytes > 0 && bytes >= marks(total).reserve;
     let found = layers.iter().filter(|(_, bytes)| worth(**bytes)).max_by_key(|(id, bytes)| (**bytes, **id));
     found.map(|(id, _)| *id)
+}
+
+/// What a tenant has on the disk of a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Taker {
+    /// Its share; none for a tenant without one.
+    pub share_bytes: Option<u64>,
+    /// Bytes of its images.
+    pub image_bytes: u64,
+    /// Bytes of the disks and volumes of its running machines.
+    pub machines: BTreeMap<MachineId, u64>,
+}
+
+impl Taker {
+    /// Whether it has more than its share.
+    pub fn is_above_share(&self) -> bool {
+        self.share_bytes.is_some_and(|share| self.bytes() > share)
+    }
+
+    fn bytes(&self) -> u64 {
+        self.machines.values().fold(self.image_bytes, |sum, bytes| sum.saturating_add(*bytes))
+    }
+}
+
+/// The tenant that pays for a full disk: the one furthest above its share, or else the one that has most.
+pub fn to_blame(tenants: &[Taker]) -> Option<&Taker> {
+    tenants.iter().max_by_key(|it| (it.share_bytes.map_or(0, |share| it.bytes().saturating_sub(share)), it.bytes()))
 }
 
 /// Why a machine is down, in words for users.

@@ -168,7 +168,7 @@ fn filter(rules: BTreeMap<i64, Vec<SeccompRule>>, errno: i32) -> Result<BpfProgr
 
 /// The seccomp programs for a machine with these capabilities. A program refuses calls with one error code, so there is
 /// one for each code.
-fn programs(capabilities: u64) -> Result<Vec<BpfProgram>, seccompiler::BackendError> {
+fn programs(capabilities: u64, is_guarded: bool) -> Result<Vec<BpfProgram>, seccompiler::BackendError> {
     let has = |name: &str| capability_bits(name).is_some_and(|bit| capabilities & bit != 0);
     let opened: Vec<libc::c_long> =
         OPENED_BY.iter().filter(|(name, _)| has(name)).flat_map(|(_, calls)| calls.iter().copied()).collect();
@@ -178,7 +178,8 @@ fn programs(capabilities: u64) -> Result<Vec<BpfProgram>, seccompiler::BackendEr
     rules.insert(libc::SYS_ioctl, vec![when(1, SeccompCmpOp::Eq, libc::TIOCSTI)?]);
     let sockets = DENIED_SOCKETS.iter().map(|family| when(0, SeccompCmpOp::Eq, *family as u64));
     rules.insert(libc::SYS_socket, sockets.collect::<Result<_, _>>()?);
-    let mut programs = vec![];
+    // Where two programs refuse a call, the later one says with which error.
+    let mut programs = if is_guarded { of_guarded()?.into() } else { vec![] };
     if !opened.contains(&libc::SYS_unshare) {
         let namespaces = NEW_NAMESPACES.iter().map(|flag| when(0, SeccompCmpOp::MaskedEq(*flag as u64), *flag as u64));
         rules.insert(libc::SYS_clone, namespaces.collect::<Result<_, _>>()?);
@@ -188,6 +189,29 @@ fn programs(capabilities: u64) -> Result<Vec<BpfProgram>, seccompiler::BackendEr
     programs.push(filter(rules, libc::EPERM)?);
     programs.push(no_newer());
     Ok(programs)
+}
+
+/// Further programs for the machines of guarded tenants.
+fn of_guarded() -> Result<[BpfProgram; 3], seccompiler::BackendError> {
+    let is = |argument, length, op, value: u64| SeccompCondition::new(argument, length, op, value);
+    // Any other family would load a driver of the kernel that few have looked at.
+    let families = [libc::AF_UNIX, libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK, libc::AF_PACKET];
+    let other = families.map(|family| is(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Ne, family as u64));
+    let other = vec![SeccompRule::new(other.into_iter().collect::<Result<_, _>>()?)?];
+    let sockets = BTreeMap::from([(libc::SYS_socket, other.clone()), (libc::SYS_socketpair, other)]);
+    // The limit of cores stays what it is, and programs that lower it are told that they have.
+    let core = u64::from(libc::RLIMIT_CORE);
+    let lowers = vec![
+        is(1, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, core)?,
+        is(2, SeccompCmpArgLen::Qword, SeccompCmpOp::Ne, 0)?,
+    ];
+    let cores = [
+        (libc::SYS_prlimit64, vec![SeccompRule::new(lowers)?]),
+        (libc::SYS_setrlimit, vec![when(0, SeccompCmpOp::Eq, core)?]),
+    ];
+    // The host has one table for asynchronous I/O, and no limit for a part of it.
+    let no_aio = filter(BTreeMap::from([(libc::SYS_io_setup, vec![])]), libc::ENOSYS)?;
+    Ok([filter(sockets, libc::EAFNOSUPPORT)?, filter(cores.into(), 0)?, no_aio])
 }
 
 /// Refuses calls that a list of numbers would miss, as if this kernel had none of them: those of later kernels, and those of
@@ -231,7 +255,7 @@ fn resource(name: &str) -> Option<Resource> {
 
 /// Sets resource limits: those that the machine asks for, and stricter defaults for some others. No limit is above that
 /// of this process.
-fn limit_resources(wishes: &[String]) -> io::Result<()> {
+fn limit_resources(wishes: &[String], is_guarded: bool) -> io::Result<()> {
     let usual = [
         Ulimit { resource: "nofile", soft: OPEN_FILES_MAX, hard: OPEN_FILES_MAX },
         Ulimit { resource: "core", soft: 0, hard: 0 },
@@ -239,7 +263,7 @@ fn limit_resources(wishes: &[String]) -> io::Result<()> {
     let wishes: Vec<Ulimit> = wishes.iter().filter_map(|wish| Ulimit::parse(wish)).collect();
     let is_wished = |limit: &Ulimit| wishes.iter().any(|wish| wish.resource == limit.resource);
     let kept = usual.into_iter().filter(|limit| !is_wished(limit));
-    for limit in kept.chain(wishes.iter().copied()) {
+    for limit in kept.chain(wishes.iter().copied()).filter(|limit| !is_guarded || limit.resource != "core") {
         let Some(resource) = resource(limit.resource) else { continue };
         let (_, most) = getrlimit(resource)?;
         setrlimit(resource, limit.soft.min(most), limit.hard.min(most))?;
@@ -264,9 +288,14 @@ pub fn volunteer_for_oom(process: impl std::fmt::Display) {
 /// Names what the kernel refused.
 pub fn confine(options: &MachineOptions, user: &Identity) -> io::Result<()> {
     let named = |what: &'static str| move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"));
-    limit_resources(&options.ulimits).map_err(named("resource limits"))?;
+    limit_resources(&options.ulimits, options.guarded).map_err(named("resource limits"))?;
+    if options.guarded {
+        // Only with this limit a crash does not start the host's handler of cores, which runs as root (`core(5)`).
+        let most = getrlimit(Resource::RLIMIT_CORE)?.1.min(1);
+        setrlimit(Resource::RLIMIT_CORE, most, most)?;
+    }
     let keep = capabilities(options);
-    let programs = programs(keep).map_err(|error| io::Error::other(format!("seccomp: {error}")))?;
+    let programs = programs(keep, options.guarded).map_err(|error| io::Error::other(format!("seccomp: {error}")))?;
     // The filters come first, while this process has CAP_SYS_ADMIN in its namespace. Without that, the kernel demands
     // `no_new_privs`, under which set-user-ID programs such as `sudo` and `su` do not work.
     programs.iter().try_for_each(|program| sys::filter_calls(program)).map_err(named("seccomp"))?;
@@ -301,7 +330,7 @@ mod tests {
     #[test]
     fn the_filters_compile_and_fit_the_kernel() {
         for capabilities in [0, u64::MAX] {
-            let programs = programs(capabilities).unwrap();
+            let programs = programs(capabilities, true).unwrap();
             assert!(programs.iter().all(|program| !program.is_empty() && program.len() < 4096));
         }
     }

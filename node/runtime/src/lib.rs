@@ -11,7 +11,6 @@ mod clients;
 mod confine;
 pub mod container;
 pub mod files;
-mod inotify;
 mod lease;
 pub mod limits;
 mod line;
@@ -26,6 +25,7 @@ mod secrets;
 pub mod session;
 pub mod supervisor;
 mod sys;
+mod tables;
 pub mod terminal;
 
 use std::fmt::{self, Debug};
@@ -46,6 +46,7 @@ use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot, watch};
 
+pub use cgroup::Pool;
 use lease::LEASE_OVER;
 pub use secrets::{SecretFiles, SecretFilesV1};
 
@@ -423,12 +424,23 @@ pub trait Runtime: Send + Sync + Debug {
     /// then, and has the other new limits.
     async fn resize(&self, id: MachineId, limits: Limits) -> Result<(), RuntimeError>;
 
-    /// With `first`, the kernel kills this machine before all others when the host is out of memory.
+    /// Caps the memory and the processes of all machines together, and tells what they use; none while no machine runs.
+    fn pool(&self, _memory_bytes: u64) -> Option<Pool> {
+        None
+    }
+
+    /// The processes and threads of a machine.
+    fn processes(&self, _id: MachineId) -> u64 {
+        0
+    }
+
+    /// Sets the `oom_score_adj` of a machine, from 0 to 1000: when memory runs out, the kernel kills the process that uses most,
+    /// and counts so many thousandths of all memory as used by each process of this machine.
     ///
     /// # Errors
     /// When the kernel refuses.
-    async fn expose(&self, id: MachineId, first: bool) -> Result<(), RuntimeError> {
-        let _ = (id, first);
+    async fn expose(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
+        let _ = (id, score);
         Ok(())
     }
 

@@ -10,6 +10,8 @@ pub const LOG_LINE_BYTES_MAX: usize = 64 * 1024;
 pub const OUTPUT_BYTES: usize = 16 * 1024;
 /// Bytes of output taken from a machine per second; beyond, its own writes wait.
 pub const LOG_BYTES_PER_SECOND_MAX: u64 = 8 << 20;
+/// The same of a guarded machine.
+pub const LOG_BYTES_PER_SECOND_GUARDED: u64 = 1 << 20;
 /// Bytes of a log that are read at once.
 pub const LOG_READ_BYTES: u64 = 256 * 1024;
 /// Lines waiting for a slow reader of a log.
@@ -94,7 +96,8 @@ pub const UIDS_PER_MACHINE: u32 = 0x1_0000;
 pub const UID_RANGES: u32 = 0x6000;
 
 /// `oom_score_adj` of machines: the kernel kills them before the fabric when the host is out of memory.
-pub const OOM_SCORE_ADJ: i32 = 500;
+/// The daemon lowers it by what a machine is guaranteed.
+pub const OOM_SCORE_ADJ: i32 = 700;
 /// Maximum number of open files of a machine, if the host allows that many.
 pub const OPEN_FILES_MAX: u64 = 65_536;
 /// Bytes of `/dev/shm`, unless the machine asks for others.

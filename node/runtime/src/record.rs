@@ -223,7 +223,8 @@ impl LaunchRecord {
     /// The machine's `resolv.conf(5)`. Short names are looked up among the machines and services of its tenant, and
     /// then as on this host. None if the image's own file is to stay.
     pub fn resolv_conf(&self) -> Option<String> {
-        let of_host = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+        let of_host =
+            fs::read_to_string("/etc/resolv.conf").ok().filter(|_| !self.spec.options.guarded).unwrap_or_default();
         (!self.resolvers.is_empty()).then(|| self.resolv_conf_beside(&of_host))
     }
 

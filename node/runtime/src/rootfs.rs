@@ -209,7 +209,7 @@ pub fn open_root(options: &MachineOptions) -> io::Result<Root> {
 /// Names the step.
 pub fn enter(root: Root, launch: &LaunchRecord, secrets: &SecretFiles, resolv_conf: Option<String>) -> io::Result<()> {
     let options = &launch.spec.options;
-    let parts = Parts::make(options.shm_bytes)?;
+    let parts = Parts::make(options.shm_bytes, options.guarded)?;
     doing("mount the root", sys::attach(&root.tree, c"."))?;
     nix("enter the root", fchdir(&root.tree))?;
     // Both paths are the same: the old root is then mounted over the new one, and is unmounted.
@@ -222,7 +222,7 @@ pub fn enter(root: Root, launch: &LaunchRecord, secrets: &SecretFiles, resolv_co
     // Without control groups, programs take the host's size for their own and run nonetheless; systemd does not.
     groups::show(lent).or_else(|error| if lent { doing("control groups", Err(error)) } else { Ok(()) })?;
     settings::set(&options.sysctls)?;
-    parts::mask()?;
+    parts::mask(options.guarded)?;
     nix("host name", nix::unistd::sethostname(launch.host_name()))?;
     files::furnish(launch, resolv_conf)?;
     nested::mount(options, &root.volumes)?;

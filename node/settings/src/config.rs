@@ -131,6 +131,9 @@ pub struct NodeArgs {
     /// How often each core of the host is offered to machines, 1 to 16 times [default: 1]
     #[arg(long, env = "SMARTNODE_OVERCOMMIT_CPU", value_name = "FACTOR", value_parser = units::cpu_millis)]
     pub overcommit_cpu: Option<u32>,
+    /// Memory of the host that is for its other programs, and not for machines [default: 0]
+    #[arg(long, env = "SMARTNODE_KEEP_MEMORY", value_name = "SIZE", value_parser = units::size)]
+    pub keep_memory: Option<u64>,
     /// Take HTTP and HTTPS at these ports, and lead it by domain to machines on any node; off to end it [ports if none are given:
     /// 80,443] [default: off]
     #[arg(long, env = "SMARTNODE_FRONT_DOOR", value_name = "HTTP,HTTPS", num_args = 0..=1, require_equals = true,
@@ -172,6 +175,8 @@ pub struct ConfigFile {
     reboot_absence: Option<Duration>,
     #[serde(alias = "overcommit-cpu")]
     overcommit_cpu: Option<f64>,
+    #[serde(default, alias = "keep-memory", deserialize_with = "size")]
+    keep_memory: Option<u64>,
     #[serde(alias = "front-door")]
     front_door: Option<FrontDoor>,
     #[serde(alias = "acme-directory")]
@@ -186,6 +191,11 @@ pub struct ConfigFile {
 fn duration<'de, D: serde::Deserializer<'de>>(written: D) -> Result<Option<Duration>, D::Error> {
     let text = String::deserialize(written)?;
     units::duration(&text).map(Some).map_err(serde::de::Error::custom)
+}
+
+fn size<'de, D: serde::Deserializer<'de>>(written: D) -> Result<Option<u64>, D::Error> {
+    let text = String::deserialize(written)?;
+    units::size(&text).map(Some).map_err(serde::de::Error::custom)
 }
 
 /// Options of a node, resolved.
@@ -217,6 +227,8 @@ pub struct NodeOptions {
     pub reboot_absence: Duration,
     /// Thousandths of each core that are offered to machines.
     pub core_millis: u32,
+    /// Bytes of memory that are not for machines.
+    pub keep_memory: u64,
     /// Ports at which it accepts HTTP and HTTPS for machines.
     pub front_door: FrontDoor,
     /// The ACME server from which it orders certificates.
@@ -402,6 +414,7 @@ impl NodeOptions {
             later: ToldLater {
                 reboot_absence_ms: reboot_absence.or(later.reboot_absence_ms),
                 core_millis: core_millis.or(later.core_millis),
+                keep_memory: flags.keep_memory.or(file.keep_memory).or(later.keep_memory),
                 admin_tls: admin_tls.or(later.admin_tls),
                 front_door: flags.front_door.or(file.front_door).or(later.front_door),
                 acme_directory: flags.acme_directory.or(file.acme_directory).or(later.acme_directory),
@@ -427,6 +440,7 @@ impl NodeOptions {
             log_format: told.log_format.unwrap_or_default(),
             reboot_absence: told.later.reboot_absence_ms.map_or(REBOOT_ABSENCE, Duration::from_millis),
             core_millis: told.later.core_millis.unwrap_or(1000),
+            keep_memory: told.later.keep_memory.unwrap_or(0),
             front_door: told.later.front_door.unwrap_or_default(),
             acme,
             trusted_proxies,

@@ -59,6 +59,9 @@ pub struct ToldLater {
     /// Thousandths of each core of the host that are offered to machines.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub core_millis: Option<u32>,
+    /// Bytes of memory that are not for machines.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_memory: Option<u64>,
     /// Ports at which it accepts HTTP and HTTPS for machines.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub front_door: Option<FrontDoor>,

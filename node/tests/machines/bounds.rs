@@ -49,7 +49,7 @@ async fn root_inside_is_nobody_outside() {
     let (out, _) = world.exec(id, &["sh", "-c", script]).await;
     assert!(out.contains("permission denied") || out.contains("not permitted"), "{out}");
     assert!(out.contains("Read-only file system") || out.contains("Permission denied"), "{out}");
-    for line in ["\n0\nsh:", "\n0\n0\n", "CapEff:\t00000000a00425fb", "NoNewPrivs:\t0", "Seccomp:\t2", "500\n128\n"] {
+    for line in ["\n0\nsh:", "\n0\n0\n", "CapEff:\t00000000a00425fb", "NoNewPrivs:\t0", "Seccomp:\t2", "700\n128\n"] {
         assert!(out.contains(line), "{line:?} in {out}");
     }
     // Loopback alone: two header lines and one interface.

@@ -61,8 +61,8 @@ async fn one_machine_ends_before_the_others_when_memory_runs_out() {
     let id = world.start(&world.script(1, "sleep 999 & wait")).await;
     let score = |pid: u32| fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).unwrap().trim().to_owned();
     let pid = world.expect(id, MachineState::Running).await.pid.unwrap();
-    for (first, expected) in [(true, "1000"), (false, "500")] {
-        world.runtime.expose(id, first).await.unwrap();
+    for (wanted, expected) in [(1_000, "1000"), (100, "100")] {
+        world.runtime.expose(id, wanted).await.unwrap();
         assert_eq!(score(pid), expected);
     }
 }

@@ -73,7 +73,7 @@ fn samples() -> Vec<Command> {
     let troubles = [trouble("db", true), trouble("db", false)];
     let others =
         samples_of_settings().into_iter().chain(troubles).chain(samples_of_access()).chain(samples_of_deployments());
-    commands.into_iter().chain(of_tenants).chain(others).collect()
+    commands.into_iter().chain(of_tenants).chain(others).chain(samples_of_walls()).collect()
 }
 
 fn samples_of_services() -> Vec<Command> {
@@ -146,6 +146,27 @@ fn samples_of_access() -> [Command; 4] {
         access(AccessAsk::RemoveMember { tenant: name("sub"), name: name("anna") }),
         access(AccessAsk::CreateToken(order)),
         access(AccessAsk::RevokeToken { id: TokenId([1; 8]) }),
+    ]
+}
+
+fn samples_of_walls() -> [Command; 8] {
+    let (tenant, host, node) = (name("sub"), "a.example".to_owned(), node_id(2));
+    let change = TenantChange {
+        quota: vec![Limit::Machines(Some(3))],
+        limits: vec![(fabric::model::Bound::TrafficBytes, Some(7))],
+        reach: Some(vec!["10.0.0.0/24".parse().unwrap()]),
+        is_guarded: Some(true),
+        ports: None,
+    };
+    [
+        wall(WallAsk::Create { tenant: tenant.clone(), parent: Some(name("default")), change }),
+        give_ports("sub", "192.0.2.7:80-90"),
+        wall(WallAsk::Dedicate { node, tenant: Some(tenant.clone()) }),
+        wall(WallAsk::Door { node, ports: vec![80, 443] }),
+        claim("sub", &host, Proof::Http),
+        wall(WallAsk::Lapse { tenant: tenant.clone(), host: host.clone() }),
+        wall(WallAsk::Release { tenant: tenant.clone(), host }),
+        wall(WallAsk::Enter { tenant, machine: name("web"), by: Entrance::Forward }),
     ]
 }
 
@@ -287,6 +308,14 @@ claim-order 5d49c9ecfd
 step-order 10f2917aed
 end-order 916e0f8c20
 cancel-order 0487d4c420
+create-tenant 4c777f152d
+update-tenant c875c07a2b
+dedicate-node 5e2dba5f25
+note-door 3ffa57838a
+add-domain 3347344981
+lose-proof b8aa7259e3
+release-domain 9a7330c696
+forward-port f1990e0305
 ";
 
 #[test]

@@ -65,6 +65,15 @@ impl Ledger {
         if machine.at() >= fed.at { feed::published(&machine.state) } else { fed.published.clone() }
     }
 
+    /// The bounds of a tenant that has machines on this node; none if it has no walls.
+    pub fn bounds_of(&self, tenant: &fabric::model::Name) -> Option<fabric::model::TenantBounds> {
+        let fed = self.inner.view.borrow().clone();
+        let machine = self.inner.shared.read();
+        // A worker's own state has no walls, however new it is.
+        let is_whole = machine.at() >= fed.at && machine.state.tenants.contains_key(tenant);
+        if is_whole { machine.state.bounds_of(tenant) } else { fed.bounds.get(tenant).cloned() }
+    }
+
     /// On a spare: makes sure that the copy behind [`Ledger::read`] is at most `age` old. On other nodes there is
     /// nothing to do.
     ///

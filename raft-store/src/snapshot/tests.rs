@@ -63,6 +63,8 @@ fn every_kind_of_record_comes_back() {
     world.ok(setting(SettingAsk::Balance { after_ms: Some(60_000) }));
     world.ok(setting(SettingAsk::Rebalance { machines: vec![machine_id(1)], reason: String::new() }));
     world.ok(trouble("n3", true));
+    world.ok(give_ports("default", "8000-8099"));
+    world.ok(claim("default", "example.org", crate::command::Proof::Dns));
     world.ok(deploy("shop", crate::command::DeployAsk::Begin(begin_order(1, 0))));
     world.ok(put_member("default", "anna", AccessRole::Admin));
     world.ok(access(AccessAsk::CreateToken(api_token(1, Some("default"), AccessRole::Viewer))));
@@ -102,6 +104,8 @@ fn has_every_kind_of_record(state: State) {
         members,
         api_tokens,
         deployments,
+        walls,
+        domains,
         audit,
         idempotency,
         idempotency_order,
@@ -112,7 +116,7 @@ fn has_every_kind_of_record(state: State) {
     let told = [audit.len(), idempotency.len(), idempotency_order.len()];
     let given = [certificates.len(), accounts.len(), secrets.len(), secret_keys.len()];
     let noted = [former_nodes.len(), troubles.len(), members.len(), api_tokens.len(), deployments.len()];
-    let all = [&counts[..], &more, &told, &given, &noted].concat();
+    let all = [&counts[..], &more, &told, &given, &noted, &[walls.len(), domains.len()]].concat();
     assert!(settings.index > 0 && all.iter().all(|count| *count > 0), "{all:?}");
 }
 

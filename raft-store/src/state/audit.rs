@@ -9,7 +9,7 @@ use fabric::rpc::Refusal;
 
 use super::{AuditEntry, IdempotencyRecord, State, clip, settings, troubles};
 use crate::codes;
-use crate::command::{Actor, Answer, Command, CommandV1, Envelope, Outcome, PlaceResult, SettingAsk};
+use crate::command::{Actor, Answer, Command, CommandV1, Envelope, Outcome, PlaceResult, SettingAsk, WallAsk};
 use crate::limits::{PRUNED_PER_ENTRY_MAX, SUBJECT_BYTES_MAX};
 
 /// Recognises a repeated request: verb and subject, since the ids in it may be drawn anew.
@@ -50,6 +50,11 @@ fn within(scope: [&[u8]; 3], key: IdempotencyKey) -> IdempotencyKey {
     IdempotencyKey(out)
 }
 
+/// A subject without the address from which it has asked.
+fn credential(subject: &str) -> &str {
+    subject.rsplit_once(" from ").map_or(subject, |(credential, _)| credential)
+}
+
 /// The key of a move's step, which does not depend on the machine's owner.
 pub(super) fn move_key(verb: &str, machine: MachineId, key: IdempotencyKey) -> IdempotencyKey {
     within([b"machine", &machine.0, verb.as_bytes()], key)
@@ -84,7 +89,7 @@ impl State {
         let client: [&[u8]; 3] = match (role, &actor.tenant) {
             (Some(Role::Worker), _) => [b"node", &actor.node.0, actor.subject.as_bytes()],
             (_, None) => [b"operator", b"", b""],
-            (_, Some(tenant)) => [b"tenant", tenant.as_str().as_bytes(), actor.subject.as_bytes()],
+            (_, Some(tenant)) => [b"tenant", tenant.as_str().as_bytes(), credential(&actor.subject).as_bytes()],
         };
         within(client, key)
     }
@@ -216,6 +221,10 @@ impl State {
             Trouble(ask) => (troubles::tenant(ask).cloned(), ask.about()),
             Access(ask) => self.subject_of_access(ask),
             Deploy(deploy) => (Some(deploy.key.tenant.clone()), deploy.about()),
+            Wall(ask) => match (&**ask, ask.subject()) {
+                (WallAsk::Dedicate { node, .. } | WallAsk::Door { node, .. }, _) => (None, self.name_of_node(*node)),
+                (_, (tenant, about)) => (tenant.cloned(), about),
+            },
             RevokeToken { .. } | SetFeatureLevel { .. } | AddCa { .. } => (None, command.about()),
         }
     }

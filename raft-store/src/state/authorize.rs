@@ -9,7 +9,9 @@ use fabric::rpc::Refusal;
 
 use super::State;
 use crate::codes;
-use crate::command::{AccessAsk, Actor, Command, CommandV1, DoorAsk, ServiceAsk, SettingAsk, VolumeCommand};
+use crate::command::{
+    AccessAsk, Actor, Command, CommandV1, DoorAsk, Proof, ServiceAsk, SettingAsk, VolumeCommand, WallAsk,
+};
 
 /// The feature level from which on tenants create tenants below themselves that have a limit for volumes.
 const LIMITED_BELOW_LEVEL: u32 = 4;
@@ -64,6 +66,7 @@ impl State {
             MoveMeasured { machine, epoch, .. } => self.has_moved_away(node, *machine, *epoch),
             // Reports of a node about its own volumes.
             Volume(command) => command.volume().is_some(),
+            Wall(ask) => matches!(&**ask, WallAsk::Door { node: subject, .. } if *subject == node),
             _ => false,
         }
     }
@@ -82,6 +85,20 @@ impl State {
                 parent.as_ref().is_some_and(|parent| self.is_within(parent, actor))
             }
             command => command.named().is_some_and(|(tenant, _)| self.is_within(tenant, actor)),
+        }
+    }
+
+    /// Whether a tenant may send a request about walls. It limits the tenants below it, and gives them nothing of the cluster's.
+    fn allows_of_walls(&self, actor: &Name, ask: &WallAsk) -> bool {
+        match ask {
+            WallAsk::Create { parent, change, .. } => {
+                !change.is_of_operators() && parent.as_ref().is_some_and(|parent| self.is_within(parent, actor))
+            }
+            WallAsk::Change { tenant, change, .. } => {
+                !change.is_of_operators() && tenant != actor && self.is_within(tenant, actor)
+            }
+            WallAsk::Dedicate { .. } | WallAsk::Door { .. } | WallAsk::Claim { proof: Proof::Granted, .. } => false,
+            _ => ask.subject().0.is_some_and(|tenant| self.is_within(tenant, actor)),
         }
     }
 
@@ -127,6 +144,7 @@ impl State {
                 _ => false,
             },
             Deploy(deploy) => deploy.is_of_clients() && self.is_within(&deploy.key.tenant, actor),
+            Wall(ask) => self.allows_of_walls(actor, ask),
             Access(ask) => match &**ask {
                 AccessAsk::PutMember { tenant, .. } | AccessAsk::RemoveMember { tenant, .. } => {
                     self.is_within(tenant, actor)

@@ -16,8 +16,8 @@ use std::net::IpAddr;
 use fabric::ids::{MachineId, NodeId, OperationId, VolumeId};
 use fabric::model::check::share_address;
 use fabric::model::{
-    Capacity, Desired, Domain, MachineRecord, MachineSpec, Name, Placement, PortKind, Resources, SERVICE_LABEL,
-    ServiceRecord, Vni,
+    Capacity, Desired, MachineRecord, MachineSpec, Name, Placement, PortKind, Resources, SERVICE_LABEL, ServiceRecord,
+    Vni,
 };
 use fabric::rpc::Refusal;
 use imbl::{OrdMap, OrdSet};
@@ -109,6 +109,12 @@ pub(crate) struct Index {
     pub orders: OrdMap<OperationId, DeploymentKey>,
     /// Deployments with an order that is under way.
     pub deploying: OrdSet<DeploymentKey>,
+    /// What each tenant has.
+    pub tallies: OrdMap<Name, super::tally::Tally>,
+    /// Bytes of the records of all tenants.
+    pub all_bytes: u64,
+    /// The tenants of dedicated nodes.
+    pub dedicated: OrdMap<NodeId, Name>,
 }
 
 /// Nodes on which a placement reserves resources, besides the owner.
@@ -138,7 +144,7 @@ fn count(map: &mut OrdMap<(Name, Name), u32>, key: (Name, Name), up: bool) {
 
 /// The hosts from which front doors lead to a machine.
 fn hosts_of(spec: &MachineSpec) -> impl Iterator<Item = String> + '_ {
-    spec.options.domains.iter().filter_map(|text| Some(Domain::parse(text)?.host))
+    super::domains::hosts(&spec.options.domains)
 }
 
 impl Index {
@@ -451,7 +457,9 @@ impl State {
             fresh.put_volume(volume.clone());
         }
         self.deployments.values().for_each(|record| fresh.put_deployment(record.clone()));
-        fresh.index
+        let mut counted = State { index: fresh.index, ..self.records() };
+        counted.count(&State::default());
+        counted.index
     }
 
     /// Rebuilds the index after the records were read from a snapshot.

@@ -30,6 +30,7 @@ impl State {
         self.check_secrets()?;
         self.check_access()?;
         self.check_deployments()?;
+        self.check_walls()?;
         self.check_bounds()?;
         if self.derive_index() != self.index {
             return Err(format!("the index is {:?}, the records imply {:?}", self.index, self.derive_index()));

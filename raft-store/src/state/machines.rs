@@ -88,6 +88,7 @@ impl State {
             return Err(Refusal::new(codes::LIMIT, format!("there are {MACHINES_MAX} machines, and no more fit")));
         }
         self.check_quota(tenant, &spec.resources, None)?;
+        self.check_next_machine(tenant, spec)?;
         self.check_ports(id, tenant, spec)?;
         self.check_volumes((id, tenant), spec, None)?;
         let made = MachineRecord::new((id, tenant.clone(), name.clone()), leased(spec.clone()), image, self.now_ms());
@@ -184,6 +185,7 @@ impl State {
         let leaving: Vec<MachineId> = self.machines.values().filter(is_leaving).map(|machine| machine.id).collect();
         let mut after = (!leaving.is_empty()).then(|| self.clone())?;
         leaving.into_iter().for_each(|machine| after.delete_machine(machine));
+        after.count(self);
         Some(after)
     }
 
@@ -191,6 +193,7 @@ impl State {
     pub fn without(&self, machine: MachineId) -> State {
         let mut after = self.clone();
         after.delete_machine(machine);
+        after.count(self);
         after
     }
 

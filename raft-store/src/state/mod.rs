@@ -13,6 +13,7 @@ mod claims;
 mod cluster;
 mod deployments;
 mod disks;
+mod domains;
 mod groups;
 mod images;
 mod invariants;
@@ -25,12 +26,14 @@ mod records;
 mod secrets;
 mod services;
 mod settings;
+mod tally;
 mod tenants;
 #[cfg(test)]
 pub(crate) mod tests;
 mod troubles;
 mod updating;
 mod volumes;
+mod walls;
 mod words;
 
 use std::sync::Arc;
@@ -48,12 +51,14 @@ pub use certificates::*;
 pub use claims::{NodeClaims, Usage};
 pub use deployments::*;
 pub use disks::DISK_AWAY;
+pub use domains::{DomainRecord, DomainRecordV1};
 pub use groups::Company;
 pub use moving::KeyedMove;
 pub use placing::{move_id_for, unsettled};
 pub use records::*;
 pub use secrets::*;
 pub use troubles::*;
+pub use walls::{WallRecord, WallRecordV1};
 pub use words::{bytes as words_of_bytes, cores as words_of_cores};
 
 use crate::codes;
@@ -125,6 +130,10 @@ pub struct State {
     pub api_tokens: OrdMap<TokenId, ApiTokenRecord>,
     /// Projects and apps.
     pub deployments: OrdMap<DeploymentKey, Arc<DeploymentRecord>>,
+    /// Walls by tenant. A tenant from before feature level 4 may have none.
+    pub walls: OrdMap<Name, WallRecord>,
+    /// Domains that tenants own, by name.
+    pub domains: OrdMap<String, DomainRecord>,
     /// The latest audit entries, oldest first. Like the answers below they are shared with copies, since they are many
     /// and never change.
     pub audit: Vector<Arc<AuditEntry>>,
@@ -157,7 +166,7 @@ impl State {
             .authorize(&envelope.actor, &envelope.command)
             .and_then(|()| self.check_level(&envelope.command))
             .and_then(|()| self.check_alone(&envelope.command))
-            .and_then(|()| self.execute(&entry, &envelope.command, &envelope.actor));
+            .and_then(|()| self.execute_within_walls(&entry, envelope));
         self.remember(entry.index, envelope, &result);
         self.note(entry.index, envelope, subject, &result);
         result
@@ -236,6 +245,7 @@ impl State {
             Trouble(ask) => self.note_troubles(ask),
             Access(ask) => self.ask_access(ask),
             Deploy(deploy) => self.ask_deploy(actor, deploy),
+            Wall(ask) => self.ask_walls(ask),
         }
     }
 
@@ -265,6 +275,8 @@ impl State {
             members: self.members.clone(),
             api_tokens: self.api_tokens.clone(),
             deployments: self.deployments.clone(),
+            walls: self.walls.clone(),
+            domains: self.domains.clone(),
             audit: self.audit.clone(),
             idempotency_order: self.idempotency_order.clone(),
             idempotency: OrdMap::new(),

@@ -242,6 +242,9 @@ impl State {
         if company.machines().iter().any(|machine| machine.spec.pinned.is_some_and(|pinned| pinned != node)) {
             return barred("is not the node that it is pinned to");
         }
+        if company.machines().iter().any(|machine| !self.is_for(node, &machine.tenant)) {
+            return barred("is not for the machines of this tenant");
+        }
         self.check_room(company, node)
     }
 

@@ -27,6 +27,9 @@ pub struct LaterSettings {
     /// Scheduled backups of the cluster itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<Box<BackupPlan>>,
+    /// The ports of front doors, by node.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub doors: BTreeMap<NodeId, Vec<u16>>,
 }
 
 /// Settings of the whole cluster, and the position up to which the state has applied the log.

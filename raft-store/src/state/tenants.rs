@@ -5,7 +5,8 @@ use fabric::limits::TENANTS_MAX;
 use fabric::model::{Limit, Name, Quota, Resources, TenantRecord};
 use fabric::rpc::Refusal;
 
-use super::{State, Usage, check_name, check_revision, retain, words};
+use super::walls::WALLS_LEVEL;
+use super::{State, Usage, WallRecord, check_name, check_revision, retain, words};
 use crate::codes;
 use crate::command::Outcome;
 use crate::limits::TENANT_DEPTH_MAX;
@@ -51,6 +52,9 @@ impl State {
         }
         let record = TenantRecord { name: name.clone(), parent: parent.cloned(), quota, created_ms, revision };
         self.tenants.insert(name.clone(), record);
+        if self.settings.feature_level >= WALLS_LEVEL {
+            self.walls.insert(name.clone(), WallRecord::new(name.clone(), true));
+        }
         Ok(Outcome::Done { revision })
     }
 
@@ -98,6 +102,8 @@ impl State {
         let deployments: Vec<_> = self.deployments_of(name).map(|record| record.key.clone()).collect();
         deployments.iter().for_each(|key| self.remove_deployment(key));
         self.tenants.remove(name);
+        self.walls.remove(name);
+        retain(&mut self.domains, |_, domain| domain.tenant != *name);
         retain(&mut self.certificates, |(tenant, _), _| tenant != name);
         retain(&mut self.secrets, |(tenant, _), _| tenant != name);
         retain(&mut self.troubles, |key, _| key.tenant.as_ref() != Some(name));

@@ -108,7 +108,7 @@ impl Images for AllImages {
     async fn collect(&self, _: BTreeSet<Digest>, _: Duration) -> Result<Option<Digest>, Refusal> {
         Ok(None)
     }
-    async fn serve(&self, stream: Stream) {
+    async fn serve(&self, stream: Stream, _: BTreeSet<Digest>) {
         drop(stream);
     }
 }

@@ -39,13 +39,15 @@ pub struct Caller {
     pub services: Vec<Name>,
     /// The token that it has shown, if that is one of the ledger's.
     pub token: Option<TokenId>,
+    /// The address from which it has shown that token.
+    pub from: Option<std::net::IpAddr>,
 }
 
 impl Caller {
     /// A caller who may do everything with what its rights are for.
     pub fn new(subject: impl Into<String>, rights: Rights) -> Self {
         let role = if matches!(rights, Rights::Tenant(_)) { AccessRole::Member } else { AccessRole::Operator };
-        Caller { subject: subject.into(), rights, role, services: Vec::new(), token: None }
+        Caller { subject: subject.into(), rights, role, services: Vec::new(), token: None, from: None }
     }
 }
 

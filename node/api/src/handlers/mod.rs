@@ -20,16 +20,17 @@ pub mod streams;
 pub mod tenants;
 mod update;
 pub mod volumes;
+pub mod walls;
 
 use std::sync::Arc;
 
-use fabric::ids::{NodeId, TokenId};
+use fabric::ids::NodeId;
 use fabric::model::Name;
 use fabric::rpc::BoxFuture;
 use fabric::shares::{Share, Shares};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::backend::{Backend, Caller, Read, Result};
+use super::backend::{Backend, Caller, Read, Result, Rights};
 use super::failure::Failure;
 use super::metrics::HttpMetrics;
 use super::rights;
@@ -45,7 +46,7 @@ const RIGHTS_ENDED: &str = "the token of this request is over, or has another ro
 /// A place for a long-lived stream.
 struct StreamPlace {
     /// Frees the place when it is dropped.
-    permit: (OwnedSemaphorePermit, Option<Share<TokenId>>),
+    permit: (OwnedSemaphorePermit, Option<Share<String>>),
     /// Completes when the caller loses the rights with which it has opened the stream.
     ended: BoxFuture<()>,
 }
@@ -81,9 +82,9 @@ pub struct Shared {
     /// None for a port that serves its own host alone.
     pub remote: Option<Remote>,
     streams: Arc<Semaphore>,
-    /// Those streams that were opened with tokens of the ledger. They get a part of the places, so that operators always
-    /// have the rest.
-    of_tokens: Arc<Shares<TokenId>>,
+    /// Those streams that were opened with tokens of the ledger, by tenant. They get a part of the places, so that root
+    /// always has the rest.
+    of_tokens: Arc<Shares<String>>,
 }
 
 impl Shared {
@@ -127,8 +128,14 @@ impl Shared {
 
     /// The same for a stream that ends with the rights of its caller.
     fn place(&self, caller: &Caller) -> Result<StreamPlace> {
-        let full = || Failure::new("busy", "this token has too many streams open").hint("close some of them");
-        let share = caller.token.map(|token| self.of_tokens.take(&token).ok_or_else(full)).transpose()?;
+        let full = || {
+            Failure::new("busy", "too many streams are open with the tokens of this tenant").hint("close some of them")
+        };
+        let whose = |token: fabric::ids::TokenId| match &caller.rights {
+            Rights::Tenant(tenant) => self.backend.party(tenant).name.to_string(),
+            _ => format!("token {token}"),
+        };
+        let share = caller.token.map(|token| self.of_tokens.take(&whose(token)).ok_or_else(full)).transpose()?;
         let ended = Box::pin(rights_end(self.backend.clone(), caller.clone()));
         Ok(StreamPlace { permit: (self.stream()?, share), ended })
     }

@@ -6,14 +6,14 @@ use axum::http::StatusCode;
 use fabric::model::TenantRecord;
 
 use super::Shared;
-use crate::backend::{Query, Read, Result, Write};
+use crate::backend::{Query, Read, Result, WallChange, Write};
 use crate::extract::{At, Input, ListParams, ReadParams, WriteParams, not_understood};
 use crate::respond::Tagged;
 use crate::rights;
-use crate::types::{Answer, CreateTenant, List, Tenant, UpdateTenant, Used, parse_name};
+use crate::types::{Answer, CreateTenant, List, Tenant, UpdateTenant, parse_name};
 
 fn shown(shared: &Shared, record: TenantRecord) -> Tenant {
-    Tenant { used: shared.backend.used(&record.name), ..record.into() }
+    Tenant { used: shared.backend.used(&record.name), walls: shared.backend.walls(&record.name), ..record.into() }
 }
 
 /// Tenants by name, as far as the caller has rights in them.
@@ -22,9 +22,8 @@ fn shown(shared: &Shared, record: TenantRecord) -> Tenant {
 pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Tenant>>> {
     rights::some_tenant(&read.caller)?;
     let page = shared.backend.list_tenants(&read, &query).await?;
-    let used: Vec<Used> = page.items.iter().map(|record| shared.backend.used(&record.name)).collect();
-    let mut list: List<Tenant> = List::of(page, |record| record.name.to_string());
-    list.items.iter_mut().zip(used).for_each(|(tenant, used)| tenant.used = used);
+    let items = page.items.iter().map(|record| shown(&shared, record.clone())).collect();
+    let list = List { items, ..List::<Tenant>::of(page, |record| record.name.to_string()) };
     Ok(Json(list))
 }
 
@@ -39,7 +38,7 @@ pub async fn inspect(
     let tenant = shared.tenant(&read.caller, &tenant)?;
     let one = shared.backend.tenant(&read, &tenant).await?;
     let mut answer: Answer<Tenant> = Answer::of(one);
-    answer.item.used = shared.backend.used(&tenant);
+    (answer.item.used, answer.item.walls) = (shared.backend.used(&tenant), shared.backend.walls(&tenant));
     Ok(Tagged::ok(answer.item.revision, answer))
 }
 
@@ -60,11 +59,18 @@ pub async fn create(
             rights::operator(&write.caller).map_err(|failure| failure.hint("name the tenant above it: --parent"))?;
         }
     }
-    let record = shared.backend.create_tenant(&write, name, parent, tenant.quota.into()).await?;
+    let record = match WallChange::read(tenant.limits, [tenant.ports, tenant.reach], tenant.guarded)? {
+        change if change == WallChange::default() => {
+            shared.backend.create_tenant(&write, name, parent, tenant.quota.into()).await?
+        }
+        change => {
+            shared.backend.change_walls(&write, (&name, Some(parent)), tenant.quota.limits().into(), change).await?
+        }
+    };
     Ok(Tagged::created(write.dry_run, record.revision, shown(&shared, record)))
 }
 
-/// Give a tenant other limits.
+/// Give a tenant other limits, ports or reach. What it has beyond them goes on.
 #[utoipa::path(patch, path = "/v1/tenants/{tenant}", tag = "tenants", request_body = UpdateTenant,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = Tenant)))]
 pub async fn update(
@@ -75,7 +81,10 @@ pub async fn update(
 ) -> Result<Tagged<Tenant>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
     let limits = update.limits().map_err(|error| not_understood(&error))?;
-    let record = shared.backend.limit_tenant(&write, &tenant, limits).await?;
+    let record = match WallChange::read(update.limits, [update.ports, update.reach], update.guarded)? {
+        change if change == WallChange::default() => shared.backend.limit_tenant(&write, &tenant, limits).await?,
+        change => shared.backend.change_walls(&write, (&tenant, None), limits, change).await?,
+    };
     Ok(Tagged::ok(record.revision, shown(&shared, record)))
 }
 

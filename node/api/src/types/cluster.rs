@@ -74,6 +74,8 @@ pub enum TroubleKind {
     Volume,
     /// The certificate of a domain.
     Certificate,
+    /// A port or a domain of a tenant.
+    Tenant,
     /// Something that only a later version of the program knows.
     #[serde(other)]
     Other,
@@ -81,13 +83,14 @@ pub enum TroubleKind {
 
 impl TroubleKind {
     /// All that there are, the most urgent first.
-    pub const ALL: [TroubleKind; 6] = [
+    pub const ALL: [TroubleKind; 7] = [
         TroubleKind::Cluster,
         TroubleKind::Node,
         TroubleKind::Machine,
         TroubleKind::Service,
         TroubleKind::Volume,
         TroubleKind::Certificate,
+        TroubleKind::Tenant,
     ];
 
     /// As it is written in JSON, in events and in metrics.
@@ -99,6 +102,7 @@ impl TroubleKind {
             TroubleKind::Service => "service",
             TroubleKind::Volume => "volume",
             TroubleKind::Certificate => "certificate",
+            TroubleKind::Tenant => "tenant",
             TroubleKind::Other => "other",
         }
     }

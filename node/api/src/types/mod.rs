@@ -25,6 +25,7 @@ mod tenant;
 mod token;
 mod update;
 mod volume;
+mod walls;
 
 pub use access::*;
 pub use app::*;
@@ -48,6 +49,7 @@ pub use tenant::*;
 pub use token::*;
 pub use update::*;
 pub use volume::*;
+pub use walls::*;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

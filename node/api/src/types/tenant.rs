@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
+use super::Walls;
 use crate::extract::read_value;
 use crate::failure::{Failure, in_lower_case};
 
@@ -58,6 +59,19 @@ pub struct Quota {
     pub volume_bytes: Option<u64>,
 }
 
+impl Quota {
+    /// All its limits.
+    pub fn limits(self) -> [Limit; 4] {
+        let Quota { cpu_millis, memory_bytes, machines, volume_bytes } = self;
+        [
+            Limit::CpuMillis(cpu_millis),
+            Limit::MemoryBytes(memory_bytes),
+            Limit::Machines(machines),
+            Limit::VolumeBytes(volume_bytes),
+        ]
+    }
+}
+
 impl From<Quota> for model::Quota {
     fn from(Quota { cpu_millis, memory_bytes, machines, volume_bytes }: Quota) -> Self {
         model::Quota { cpu_millis, memory_bytes, machines, later: model::LaterQuota { volume_bytes } }
@@ -84,7 +98,7 @@ pub struct Used {
 }
 
 /// A tenant to be made.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateTenant {
     /// Its name, unique in the cluster.
@@ -95,6 +109,18 @@ pub struct CreateTenant {
     /// Its limits.
     #[serde(default)]
     pub quota: Quota,
+    /// Further limits by their names, such as `services` or `machine_disk_bytes`: null is no limit.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub limits: BTreeMap<String, Option<u64>>,
+    /// All ports that its tokens may publish, such as `8000-8099` or `192.0.2.7:443`. Operators only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ports: Option<Vec<String>>,
+    /// All private subnets that it may reach. Operators only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reach: Option<Vec<String>>,
+    /// The usual limits hold for it, and private addresses are closed to it, as for every new tenant. Operators only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guarded: Option<bool>,
 }
 
 /// Changes to a tenant; what is absent stays.
@@ -104,6 +130,18 @@ pub struct UpdateTenant {
     /// Fields of its quota: null takes a limit away. One below what the tenant uses stops nothing, and refuses what is new.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub quota: BTreeMap<String, Value>,
+    /// Further limits by their names, such as `services` or `machine_disk_bytes`: null is no limit.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub limits: BTreeMap<String, Option<u64>>,
+    /// All ports that its tokens may publish, such as `8000-8099` or `192.0.2.7:443`. Operators only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ports: Option<Vec<String>>,
+    /// All private subnets that it may reach. Operators only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reach: Option<Vec<String>>,
+    /// The usual limits hold for it, and private addresses are closed to it, as for every new tenant. Operators only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guarded: Option<bool>,
 }
 
 impl UpdateTenant {
@@ -113,14 +151,10 @@ impl UpdateTenant {
     /// As for a quota that is read: for unknown fields and wrong types.
     pub fn limits(&self) -> serde_json::Result<Vec<Limit>> {
         let fields = Value::Object(self.quota.clone().into_iter().collect());
-        let Quota { cpu_millis, memory_bytes, machines, volume_bytes } = read_value(fields)?;
-        let all = [
-            ("cpu_millis", Limit::CpuMillis(cpu_millis)),
-            ("memory_bytes", Limit::MemoryBytes(memory_bytes)),
-            ("machines", Limit::Machines(machines)),
-            ("volume_bytes", Limit::VolumeBytes(volume_bytes)),
-        ];
-        Ok(all.into_iter().filter(|(name, _)| self.quota.contains_key(*name)).map(|(_, limit)| limit).collect())
+        let all = ["cpu_millis", "memory_bytes", "machines", "volume_bytes"]
+            .into_iter()
+            .zip(read_value::<Quota>(fields)?.limits());
+        Ok(all.filter(|(name, _)| self.quota.contains_key(*name)).map(|(_, limit)| limit).collect())
     }
 }
 
@@ -137,6 +171,9 @@ pub struct Tenant {
     /// What it uses of them.
     #[serde(default)]
     pub used: Used,
+    /// What keeps it apart from other tenants.
+    #[serde(default)]
+    pub walls: Walls,
     /// When it was made.
     pub created_ms: u64,
     /// Its revision, as in the ETag.
@@ -150,6 +187,7 @@ impl From<model::TenantRecord> for Tenant {
             parent: record.parent.map(|parent| parent.to_string()),
             quota: record.quota.into(),
             used: Used::default(),
+            walls: Walls::default(),
             created_ms: record.created_ms,
             revision: record.revision,
         }

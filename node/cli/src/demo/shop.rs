@@ -11,7 +11,7 @@ use ::fabric::model::{KV_SOCKET, NODE_SOCKETS};
 use axum::http::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
-use smartnode_api::types::{Answer, CreateImage, CreateTenant, Image, Quota, RolloutState, Service, Tenant};
+use smartnode_api::types::{Answer, CreateImage, CreateTenant, Image, RolloutState, Service, Tenant};
 use smartnode_platform::program::Program;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -96,7 +96,7 @@ pub async fn tell(fabric: &mut Fabric, program: &Path, left_out: Vec<String>) ->
             .hint("smartnode demo shows what can be shown without them"));
     }
     assemble(fabric, &mut Report::default()).await?;
-    let tenant = CreateTenant { name: TENANT.into(), parent: None, quota: Quota::default() };
+    let tenant = CreateTenant { name: TENANT.into(), ..Default::default() };
     let _: Tenant = fabric.client(0).send(Method::POST, "/v1/tenants", &tenant).await?;
     let mut report = ShopReport { nodes: NODES, ..ShopReport::default() };
     deploy(fabric, program, &mut report).await?;

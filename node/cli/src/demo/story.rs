@@ -46,7 +46,7 @@ pub async fn tell(fabric: &mut Fabric, program: &Path, left_out: Vec<String>) ->
     let with_machines = left_out.is_empty();
     let mut report = Report { isolation: isolation.into(), nodes: NODES, left_out, ..Report::default() };
     assemble(fabric, &mut report).await?;
-    let tenant = CreateTenant { name: TENANT.into(), parent: None, quota: Quota::default() };
+    let tenant = CreateTenant { name: TENANT.into(), ..Default::default() };
     let _: Tenant = fabric.client(1).send(Method::POST, "/v1/tenants", &tenant).await?;
     fabric.voice.say("the tenant demo is made, through n2: any node takes any request");
     if with_machines {
@@ -185,7 +185,7 @@ async fn kill(fabric: &mut Fabric, victim: usize, report: &mut Report) -> Result
         Ok::<_, CliError>(millis(killed))
     };
     let written = async {
-        let tenant = CreateTenant { name: "after".into(), parent: None, quota: Quota::default() };
+        let tenant = CreateTenant { name: "after".into(), ..Default::default() };
         let mut client = fabric.client(survivors[0]);
         // If the answer to a write was lost, the write may have been done. A conflict at the next attempt shows that.
         let write = async || match client.send::<_, Tenant>(Method::POST, "/v1/tenants", &tenant).await {

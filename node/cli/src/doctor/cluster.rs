@@ -73,6 +73,7 @@ fn trouble(trouble: &Trouble) -> Finding {
         TroubleKind::Node => "nodes",
         TroubleKind::Service => "services",
         TroubleKind::Volume => "volumes",
+        TroubleKind::Tenant => "tenants",
         TroubleKind::Certificate => "domains",
         TroubleKind::Cluster | TroubleKind::Other => "cluster",
     };

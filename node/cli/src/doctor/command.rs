@@ -49,6 +49,8 @@ impl Row for Finding {
 struct DaemonAnswers {
     nodes: Vec<Node>,
     networks: Vec<Network>,
+    tenants: Vec<Tenant>,
+    tokens: Vec<smartnode_api::types::ApiToken>,
     events: Vec<Event>,
     clock_ahead_ms: Option<i64>,
 }
@@ -96,6 +98,13 @@ pub async fn examine(global: &Global) -> Vec<Finding> {
     findings.extend(cluster::versions(&told.nodes));
     findings.extend(cluster::identities(&told.nodes, &told.events, now_ms));
     findings.extend(cluster::networks(&told.networks));
+    findings.extend(super::walls::tenants(
+        &told.tenants,
+        told.tokens.iter().any(|token| token.tenant.as_deref() == Some("default")),
+    ));
+    if told.tokens.iter().any(|token| token.tenant.is_some()) {
+        findings.extend(super::walls::host(super::walls::setting, facts::addresses(), super::walls::has_aead()));
+    }
     findings
 }
 
@@ -139,6 +148,8 @@ async fn ask(client: &mut Client, data_dir: &Path) -> (Daemon, DaemonAnswers) {
     let told = DaemonAnswers {
         nodes: items(client, "/v1/nodes?limit=1000").await,
         networks: networks(client).await,
+        tenants: items(client, "/v1/tenants?limit=1000").await,
+        tokens: items(client, "/v1/api-tokens?limit=1000").await,
         events: events(client).await,
         clock_ahead_ms: client
             .get_text("/metrics")

@@ -117,6 +117,18 @@ pub fn missing_programs() -> Vec<&'static str> {
     PROGRAMS.into_iter().filter(is_missing).collect()
 }
 
+/// The number of this host's addresses that others can reach.
+pub fn addresses() -> usize {
+    let interfaces =
+        nix::ifaddrs::getifaddrs().into_iter().flatten().filter(|it| !it.interface_name.starts_with("sn-"));
+    let is_open =
+        |address: &nix::sys::socket::SockaddrStorage| match (address.as_sockaddr_in(), address.as_sockaddr_in6()) {
+            (Some(v4), _) => !v4.ip().is_loopback(),
+            (_, v6) => v6.is_some_and(|v6| !v6.ip().is_loopback() && !v6.ip().is_unicast_link_local()),
+        };
+    interfaces.filter_map(|interface| interface.address).filter(is_open).count()
+}
+
 /// The largest packet to each of these addresses that the kernel knows of. Sends nothing.
 pub fn mtus(peers: &[(String, SocketAddr)]) -> Vec<(String, u32)> {
     let mtu = |to: SocketAddr| {

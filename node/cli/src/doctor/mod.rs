@@ -10,6 +10,7 @@ pub mod facts;
 pub mod host;
 pub mod redact;
 mod sockets;
+mod walls;
 
 use serde::Serialize;
 

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use fabric::model::PortGrant;
 use serde_json::{Value, json};
 use smartnode_api::backend::Result;
 use smartnode_api::direct::Method;
 use smartnode_api::failure::Failure;
-use smartnode_api::types::{Machine, MachineSpec, difference};
+use smartnode_api::types::{Answer, Machine, MachineSpec, Tenant, difference};
 
 use super::service::{PORT, Service};
 use crate::Job;
@@ -39,11 +40,15 @@ pub async fn create(job: &Job<'_>, name: &str, mut spec: Value, is_chosen: bool)
     }
 }
 
-/// The first port, from 8080 on, that no machine of this tenant publishes.
+/// The first port that no machine of this tenant publishes: of those that the tenant was given, or else from 8080 on.
 pub async fn free_port(job: &Job<'_>) -> Result<u16> {
     let machines: Vec<Machine> = job.list("machines", None).await?;
     let taken: BTreeSet<u16> = machines.iter().flat_map(|it| &it.spec.publish).map(|port| port.host_port).collect();
-    let free = (PORT..=u16::MAX).find(|port| !taken.contains(port));
+    let tenant: Answer<Tenant> = job.get(&format!("/v1/tenants/{}", job.site.tenant())).await?;
+    let given =
+        tenant.item.walls.ports.iter().filter_map(|ports| ports.parse::<PortGrant>().ok()).filter(|it| it.ip.is_none());
+    let free =
+        given.flat_map(|ports| ports.first..=ports.last).chain(PORT..=u16::MAX).find(|port| !taken.contains(port));
     free.ok_or_else(|| Failure::new("conflict", "no port is free").hint("choose one: --port PORT"))
 }
 

@@ -590,6 +590,7 @@ pub(crate) async fn launch_of(context: &Context, record: &MachineRecord, epoch: 
     let image = context.hosting.image(record.image, &context.cluster).await?;
     let resources = limits(&record.spec, context.hosting.offered).resources;
     let mut spec = MachineSpec { resources, ..record.spec.clone() };
+    spec.options.guarded = context.cluster.ledger.bounds_of(&record.tenant).is_some_and(|bounds| bounds.is_guarded);
     context.hosting.engine.give(&*context.hosting.images, &mut spec.options).await?;
     Ok(Launch {
         id: record.id,

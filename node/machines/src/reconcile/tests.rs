@@ -25,7 +25,7 @@ fn facts<'a>(
 ) -> Facts<'a> {
     static NONE: BTreeSet<MachineId> = BTreeSet::new();
     static NOTHING: BTreeSet<(MachineId, u64)> = BTreeSet::new();
-    static ROOM: Room = Room { full: false, held: BTreeSet::new() };
+    static ROOM: Room = Room { full: false, held: BTreeSet::new(), barred: BTreeMap::new() };
     Facts {
         me: ME,
         records,
@@ -259,7 +259,7 @@ fn what_runs_goes_on_though_its_launch_record_is_damaged() {
 #[test]
 fn on_a_full_disk_nothing_starts_and_who_filled_it_stops() {
     let (mine, start) = (record(Some(placed(ME, 1))), Action::Start { machine: ID, epoch: 1, clean: false });
-    let full = Room { full: true, held: BTreeSet::new() };
+    let full = Room { full: true, ..Room::default() };
     for phase in [Phase::Down, Phase::Lost] {
         assert_eq!(decided_in(&full, mine.clone(), Some(local(1, phase))), []);
         assert_eq!(decided_in(&Room::default(), mine.clone(), Some(local(1, phase))), std::slice::from_ref(&start));
@@ -267,7 +267,7 @@ fn on_a_full_disk_nothing_starts_and_who_filled_it_stops() {
     assert_eq!(decided_in(&full, mine.clone(), Some(local(1, Phase::Up))), []);
     // A machine without a disk here is tried, so that it is refused and goes elsewhere.
     assert_eq!(decided_in(&full, mine.clone(), None), [start]);
-    let held = Room { full: true, held: BTreeSet::from([ID]) };
+    let held = Room { full: true, held: BTreeSet::from([ID]), ..Room::default() };
     assert_eq!(decided_in(&held, mine.clone(), Some(local(1, Phase::Up))), [Action::Stop(ID)]);
     assert_eq!(decided_in(&held, mine.clone(), Some(local(1, Phase::Down))), []);
     let gone = MachineRecord { desired: Desired::Deleted, ..mine };

@@ -110,8 +110,10 @@ pub async fn begin(context: &Context, machine: MachineId, request: &Request) -> 
     Ok(Begun { session, idle, _places: places, _held: held })
 }
 
+/// The tenant whose share a machine uses: its own, or the one at the top of its tree.
 fn tenant_of(context: &Context, machine: MachineId) -> Option<Name> {
-    context.cluster.ledger.read(|state| Some(state.machines.get(&machine)?.tenant.clone()))
+    let tenant = context.cluster.ledger.read(|state| Some(state.machines.get(&machine)?.tenant.clone()))?;
+    Some(context.cluster.ledger.bounds_of(&tenant).map_or(tenant, |bounds| bounds.top))
 }
 
 /// Counts a peer's stream to a machine against the share of the machine's tenant: a peer may have a limited number of
@@ -124,11 +126,14 @@ pub fn share(
     request: &StreamRequest,
     machine: MachineId,
 ) -> Result<Option<Share<Option<Name>>>, Refusal> {
-    // Streams to published ports have a connection of their own, with a higher limit.
-    if request.class != Class::Session {
+    let (ledger, tenant) = (&context.cluster.ledger, tenant_of(context, machine));
+    let bounds =
+        ledger.read(|state| Some(state.machines.get(&machine)?.tenant.clone())).and_then(|own| ledger.bounds_of(&own));
+    // Streams to published ports have a connection of their own, all of which a tenant that is not guarded may use.
+    if request.class != Class::Session && bounds.as_ref().is_none_or(|bounds| !bounds.is_guarded) {
         return Ok(None);
     }
-    let share = request.shares.take(&tenant_of(context, machine)).ok_or_else(|| {
+    let share = request.shares.take(&tenant).ok_or_else(|| {
         let words = "the tenant has its full share of streams open between the asked node and the machine's node";
         Refusal::new("busy", format!("{words}: half of what others leave free of {STREAMS_OPEN_MAX}"))
             .hint("end some of them (logs --follow, exec, forward), or ask another node")

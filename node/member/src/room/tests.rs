@@ -10,7 +10,7 @@ fn look(free_mib: u64, reserve: bool, stopping: bool) -> Look {
 }
 
 fn room(held: &[MachineId]) -> Room {
-    Room { full: true, held: held.iter().copied().collect() }
+    Room { full: true, held: held.iter().copied().collect(), ..Room::default() }
 }
 
 #[test]
@@ -45,6 +45,15 @@ fn full_begins_at_the_low_mark_and_ends_at_the_high_one() {
         let marks = marks(total);
         assert!(marks.high - marks.reserve >= marks.low && marks.low + marks.reserve < marks.high, "{marks:?}");
     }
+}
+
+#[test]
+fn the_tenant_furthest_above_its_share_pays_and_not_the_one_with_the_largest_disk() {
+    let large = Taker { share_bytes: Some(900), image_bytes: 0, machines: [(A, 800)].into() };
+    let greedy = Taker { share_bytes: Some(100), image_bytes: 90, machines: [(B, 20)].into() };
+    let unlimited = Taker { share_bytes: None, ..large.clone() };
+    assert_eq!(to_blame(&[large.clone(), greedy.clone(), unlimited]), Some(&greedy));
+    assert_eq!(to_blame(&[large.clone(), Taker { image_bytes: 0, ..greedy }]), Some(&large));
 }
 
 #[test]

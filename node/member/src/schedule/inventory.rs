@@ -51,6 +51,7 @@ impl Cluster {
                     full: gossip.is_some_and(|said| room::says_full(said)),
                     closed: record.cordoned
                         || record.draining
+                        || !state.is_for(record.id, &machine.tenant)
                         || is_absent(record, now_ms)
                         || gossip.is_some_and(|said| says_unreached(said)),
                     outdated: gossip

@@ -41,7 +41,7 @@ pub struct Candidate {
     pub alive: bool,
     /// Its disk is nearly full, as it gossips itself.
     pub full: bool,
-    /// Cordoned, draining, absent by plan or out of reach: it takes no new machines.
+    /// Cordoned, draining, absent by plan, out of reach or for other tenants: it takes no new machines.
     pub closed: bool,
     /// Its program is older than the cluster's feature level.
     pub outdated: bool,
@@ -219,7 +219,7 @@ pub fn obstacle(node: &Candidate, spec: &MachineSpec) -> Option<String> {
     if !node.alive {
         Some("it is not reachable".into())
     } else if node.closed {
-        Some("it takes no new machines (cordoned, draining, absent or out of reach)".into())
+        Some("it takes no new machines (cordoned, draining, absent, out of reach or for other tenants)".into())
     } else if let Some(why) = obstruction(node) {
         Some(why)
     } else if !fits(node, spec) {

@@ -27,6 +27,24 @@ pub struct Usage {
     pub memory_bytes: u64,
 }
 
+/// What all machines use together, and how much they may.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Pool {
+    /// Memory in use, caches included.
+    pub memory_bytes: u64,
+    /// Processes and threads.
+    pub processes: u64,
+    /// The most of them.
+    pub processes_max: u64,
+}
+
+/// Processes that all machines may have: a quarter of the host's are left to the node and all else.
+fn processes_max() -> u64 {
+    let of_root = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NPROC).ok().map(|(most, _)| most);
+    let of_host = ["pid_max", "threads-max"].map(|name| read_number(&Path::new("/proc/sys/kernel").join(name)));
+    of_host.into_iter().chain([of_root]).flatten().min().unwrap_or(32_768) / 4 * 3
+}
+
 /// The control group of one machine.
 pub trait Group: Debug + Send + Sync {
     /// Makes the group if there is none, and sets its limits.
@@ -116,6 +134,44 @@ impl Host {
             Host::V1(mounts) => Box::new(mounts.group(prefix, name)),
             Host::V2(mount) => Box::new(v2::group(mount, prefix, name)),
         }
+    }
+
+    /// The directories of the group above all machines: for memory, and for processes.
+    fn above(&self, prefix: &str) -> [PathBuf; 2] {
+        match self {
+            Host::V1(mounts) => mounts.of_pool().map(|mount| mount.join(prefix)),
+            Host::V2(mount) => [mount.join(prefix), mount.join(prefix)],
+        }
+    }
+
+    /// See [`crate::Runtime::pool`]. Machines that use more than `memory_bytes` already keep it: their cap follows them down.
+    pub fn pool(&self, prefix: &str, memory_bytes: u64) -> Option<Pool> {
+        let [memory, pids] = self.above(prefix);
+        let [used, cap] = match self {
+            Host::V1(_) => ["memory.usage_in_bytes", "memory.limit_in_bytes"],
+            Host::V2(_) => ["memory.current", "memory.max"],
+        }
+        .map(|file| memory.join(file));
+        let (used, had) = (read_number(&used)?, read_number(&cap).unwrap_or(u64::MAX));
+        // The kernel counts in pages.
+        let wanted = memory_bytes.max(had.min(used + used / 8)) & !0xffff;
+        let pool = Pool {
+            memory_bytes: used,
+            processes: read_number(&pids.join("pids.current"))?,
+            processes_max: processes_max(),
+        };
+        for (file, most) in [(cap, wanted), (pids.join("pids.max"), pool.processes_max)] {
+            if read_number(&file) != Some(most) {
+                // The group may have gone with its last machine.
+                let _ = write(&file, most.to_string());
+            }
+        }
+        Some(pool)
+    }
+
+    /// The processes and threads in the group of a machine.
+    pub fn processes(&self, prefix: &str, name: &str) -> u64 {
+        read_number(&self.above(prefix)[1].join(name).join("pids.current")).unwrap_or(0)
     }
 
     /// Names of the groups below `prefix`.

@@ -55,6 +55,11 @@ impl Mounts {
         all
     }
 
+    /// The mounts for memory and for processes.
+    pub(super) fn of_pool(&self) -> [&Path; 2] {
+        [&self.memory, &self.pids]
+    }
+
     pub(super) fn group(&self, prefix: &str, name: &str) -> V1 {
         let below = |mount: &Path| mount.join(prefix).join(name);
         V1 {

@@ -50,7 +50,7 @@ use super::record::{self, ENDED, ERRORS, LAUNCH, LaunchRecord, SOCKETS, START, U
 use super::session::{self, Session};
 use super::{
     Duplex, KeptDisk, Launch, Limits, LogLine, LogQuery, Moment, Observed, Plugs, Runtime, RuntimeError, SecretFiles,
-    clients, inotify,
+    clients, tables,
 };
 
 /// The configuration of the container runtime.
@@ -103,7 +103,7 @@ impl ContainerRuntime {
         let shared = Shared::new(data, format!("smartnode-{}", config.node.short()), host);
         make(&shared.machines())?;
         make(&shared.quarantine())?;
-        inotify::make_room();
+        tables::make_room();
         let (nursery, plain, answering) = (Arc::default(), Arc::default(), Arc::default());
         Ok(ContainerRuntime { shared, exe, nursery, plugs: config.plugs, plain, answering })
     }
@@ -447,8 +447,16 @@ impl Runtime for ContainerRuntime {
         self.give(id, limits).await
     }
 
-    async fn expose(&self, id: MachineId, first: bool) -> Result<(), RuntimeError> {
-        self.place_at_end(id, first)
+    fn pool(&self, memory_bytes: u64) -> Option<crate::Pool> {
+        self.shared.host.pool(&self.shared.prefix, memory_bytes)
+    }
+
+    fn processes(&self, id: MachineId) -> u64 {
+        self.shared.host.processes(&self.shared.prefix, &id.to_string())
+    }
+
+    async fn expose(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
+        self.place_at_end(id, score)
     }
 
     async fn freeze(&self, id: MachineId) -> Result<(), RuntimeError> {

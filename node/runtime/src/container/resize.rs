@@ -17,13 +17,10 @@ use super::client::ask;
 use super::entry::launch_in;
 use super::{ContainerRuntime, io_error};
 use crate::cgroup::Group;
-use crate::limits::{CONTROL_TIMEOUT, OOM_SCORE_ADJ};
+use crate::limits::CONTROL_TIMEOUT;
 use crate::line::Request;
 use crate::record::{self, LAUNCH, LaunchRecord};
 use crate::{Limits, RuntimeError};
-
-/// The highest `oom_score_adj` (`proc(5)`): the kernel kills such processes before all others, however little memory they use.
-const ENDS_FIRST: i32 = 1_000;
 
 impl ContainerRuntime {
     /// See [`crate::Runtime::resize`].
@@ -52,9 +49,8 @@ impl ContainerRuntime {
     }
 
     /// See [`crate::Runtime::expose`].
-    pub(super) fn place_at_end(&self, id: MachineId, first: bool) -> Result<(), RuntimeError> {
+    pub(super) fn place_at_end(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
         let group = self.shared.host.group(&self.shared.prefix, &id.to_string());
-        let score = if first { ENDS_FIRST } else { OOM_SCORE_ADJ };
         for pid in group.processes() {
             match fs::write(format!("/proc/{pid}/oom_score_adj"), score.to_string()) {
                 Err(error) if !is_gone(&error) => return Err(io_error(format!("place machine {id:?}"))(error)),

@@ -29,10 +29,11 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Makes them; `shm_bytes` is the size of /dev/shm.
-    pub fn make(shm_bytes: Option<u64>) -> io::Result<Self> {
+    /// Makes them; `shm_bytes` is the size of /dev/shm. A host has 4,096 terminals, of which a guarded machine gets few.
+    pub fn make(shm_bytes: Option<u64>, is_guarded: bool) -> io::Result<Self> {
         // The kernel gives a new proc or sysfs to a user namespace only while it can see a whole one.
         let size = CString::new(shm_bytes.unwrap_or(SHM_BYTES).to_string())?;
+        let terminals = if is_guarded { c"64" } else { c"1048576" };
         Ok(Parts {
             proc: sys::new_mount(c"proc", &[], QUIET)?,
             // Where the host's own sysfs is masked (a node in a container) machines have none.
@@ -40,7 +41,13 @@ impl Parts {
             dev: sys::new_mount(c"tmpfs", &[(c"mode", c"755"), (c"size", c"65536")], attr::NOSUID | attr::NOEXEC)?,
             pts: sys::new_mount(
                 c"devpts",
-                &[(c"newinstance", c""), (c"ptmxmode", c"0666"), (c"mode", c"0620"), (c"gid", c"5")],
+                &[
+                    (c"newinstance", c""),
+                    (c"ptmxmode", c"0666"),
+                    (c"mode", c"0620"),
+                    (c"gid", c"5"),
+                    (c"max", terminals),
+                ],
                 attr::NOSUID | attr::NOEXEC,
             )?,
             shm: sys::new_mount(c"tmpfs", &[(c"mode", c"1777"), (c"size", size.as_c_str())], QUIET)?,
@@ -144,12 +151,24 @@ const MASKED: [&CStr; 12] = [
     c"/sys/devices/virtual/powercap",
 ];
 
+/// The same for guarded machines: the disks of the host, which tell of the volumes of others, and its hardware.
+const MASKED_FOR_GUARDED: [&CStr; 8] = [
+    c"/proc/diskstats",
+    c"/proc/partitions",
+    c"/proc/fs",
+    c"/sys/block",
+    c"/sys/class/block",
+    c"/sys/devices/virtual/block",
+    c"/sys/devices/virtual/dmi",
+    c"/sys/fs/ext4",
+];
+
 /// Parts of /proc that may be read but not written.
 const READ_ONLY: [&CStr; 5] = [c"/proc/bus", c"/proc/fs", c"/proc/irq", c"/proc/sys", c"/proc/sysrq-trigger"];
 
 /// Covers the parts of /proc and /sys that a machine must not see, and protects those that it must not write.
-pub fn mask() -> io::Result<()> {
-    for path in MASKED {
+pub fn mask(is_guarded: bool) -> io::Result<()> {
+    for path in MASKED.into_iter().chain(MASKED_FOR_GUARDED.into_iter().filter(|_| is_guarded)) {
         let Ok(meta) = fs::symlink_metadata(Path::new(&*path.to_string_lossy())) else { continue };
         let cover = if meta.is_dir() {
             sys::new_mount(c"tmpfs", &[(c"size", c"4096")], QUIET | attr::RDONLY)?

@@ -23,7 +23,7 @@ use nix::unistd::{Gid, Pid, Uid, dup2_stderr, dup2_stdin, dup2_stdout, read, set
 use super::program;
 use crate::cgroup::Group;
 use crate::record::LaunchRecord;
-use crate::{SecretFiles, inotify, process, rootfs, sys, terminal};
+use crate::{SecretFiles, process, rootfs, sys, tables, terminal};
 
 /// From the supervisor: namespaces are mapped and the overlay is mounted.
 pub const GO: u8 = b'G';
@@ -104,7 +104,7 @@ fn machine(given: &InitArguments<'_>) -> io::Result<()> {
     become_root()?;
     // The change of user ids has cleared it.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
-    inotify::limit();
+    tables::limit();
     rootfs::enter(root, given.launch, given.secrets, given.launch.resolv_conf())?;
     sys::loopback_up()?;
     if options.init.is_program() {

@@ -21,7 +21,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::clock::unix_ms;
-use crate::limits::{CONSOLES_MAX, LOG_BYTES_PER_SECOND_MAX, LOG_FILE_BYTES_MAX, LOG_LINE_BYTES_MAX, OUTPUT_BYTES};
+use crate::limits::{CONSOLES_MAX, LOG_FILE_BYTES_MAX, LOG_LINE_BYTES_MAX, OUTPUT_BYTES};
 use crate::passing;
 use crate::record::{LOG, LOG_OLD};
 
@@ -226,7 +226,7 @@ impl Writer {
 ///
 /// `supervisor` is a socket of which the supervisor holds the other end. If that closes without a farewell, the
 /// supervisor was killed, and `bury` is called: the parent-death signal alone does not end a frozen machine.
-pub fn run([stdout, stderr, supervisor]: [OwnedFd; 3], bury: impl FnOnce()) -> io::Result<()> {
+pub fn run([stdout, stderr, supervisor]: [OwnedFd; 3], bytes_per_second: u64, bury: impl FnOnce()) -> io::Result<()> {
     let sources = [Source::new(stdout, 'o'), Source::new(stderr, 'e')];
     let mut writer = Writer { files: Files::open(), sources, consoles: vec![] };
     let mut supervised = Some((supervisor, bury));
@@ -242,7 +242,7 @@ pub fn run([stdout, stderr, supervisor]: [OwnedFd; 3], bury: impl FnOnce()) -> i
             second = now_ms / 1000;
             taken = 0;
         }
-        if taken >= LOG_BYTES_PER_SECOND_MAX {
+        if taken >= bytes_per_second {
             // Waits for the next second without looking at the outputs.
             let rest = Duration::from_millis(1000 - now_ms % 1000);
             poll(&mut [], PollTimeout::try_from(rest).unwrap_or(PollTimeout::MAX))?;

@@ -18,7 +18,7 @@ use super::lock::lock;
 use super::logger;
 use super::machine::Output;
 use crate::cgroup::Group;
-use crate::limits::{KILL_TIMEOUT, LOG_SETTLE};
+use crate::limits::{KILL_TIMEOUT, LOG_BYTES_PER_SECOND_GUARDED, LOG_BYTES_PER_SECOND_MAX, LOG_SETTLE};
 use crate::record::{LaunchRecord, PID};
 use crate::terminal::{self, Window};
 use crate::{passing, sys};
@@ -29,6 +29,8 @@ const WRITER_PAUSE: Duration = Duration::from_millis(100);
 /// The log writer. If it dies, another one takes over its ends, which stay open: a program that writes to a pipe
 /// without a reader is killed.
 pub struct Writer {
+    /// The most that it takes from the machine.
+    bytes_per_second: u64,
     /// Its pid.
     pub pid: Pid,
     /// The ends that it reads: the machine's two outputs, and the socket for messages from this process.
@@ -50,7 +52,9 @@ impl Writer {
         };
         let (line, heard) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
         let (pid, ends) = (Pid::from_raw(0), [stdout, stderr, heard]);
-        let mut writer = Writer { pid, ends, line, input, again_at: None };
+        let bytes_per_second =
+            if launch.spec.options.guarded { LOG_BYTES_PER_SECOND_GUARDED } else { LOG_BYTES_PER_SECOND_MAX };
+        let mut writer = Writer { pid, ends, line, input, bytes_per_second, again_at: None };
         writer.fork(group)?;
         Ok((output, writer))
     }
@@ -60,7 +64,7 @@ impl Writer {
         let Some(pid) = sys::fork()? else {
             let _ = nix::sys::prctl::set_name(c"smartnode-log");
             let ends = sys::keep_only(self.ends.each_ref());
-            let result = ends.and_then(|ends| logger::run(ends, || bury(group)));
+            let result = ends.and_then(|ends| logger::run(ends, self.bytes_per_second, || bury(group)));
             sys::exit_now(i32::from(result.is_err()));
         };
         (self.pid, self.again_at) = (pid, None);

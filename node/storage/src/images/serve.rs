@@ -1,8 +1,10 @@
 //! Sends images to peers: the server's side of [`super::fetch`].
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 
+use fabric::ids::Digest;
 use fabric::rpc::Refusal;
 use fabric::wire::WireError;
 use futures_util::{StreamExt, stream as futures};
@@ -27,8 +29,8 @@ impl Server {
         Server { store, slots: Arc::new(Semaphore::new(SERVED_MAX)) }
     }
 
-    /// Answers one stream until the peer has all it wants. Every authenticated node may fetch every image and every chunk
-    /// that it can name, since any node may run machines of any tenant.
+    /// Answers one stream until the peer has all it wants. It gets no image of `withheld`, and so does not learn the
+    /// digests of their chunks.
     ///
     /// # Errors
     /// When the stream breaks or the peer violates the protocol.
@@ -36,8 +38,13 @@ impl Server {
         &self,
         reader: &mut (impl AsyncRead + Unpin),
         writer: &mut (impl AsyncWrite + Unpin),
+        withheld: &BTreeSet<Digest>,
     ) -> Result<(), StreamError> {
         let ask: ImageAskV1 = read_record(reader, IDLE_MAX).await?;
+        if withheld.contains(&ask.digest) {
+            return refuse(writer, Refusal::new("denied", "a worker gets this image only for a machine of its own"))
+                .await;
+        }
         let Ok(_slot) = self.slots.try_acquire() else {
             return refuse(writer, Refusal::new(BUSY, "this node serves many images now")).await;
         };

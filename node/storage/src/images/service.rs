@@ -186,7 +186,7 @@ pub trait Images: Send + Sync + Debug {
         Err(self.unable())
     }
     /// Serves a peer's stream.
-    async fn serve(&self, stream: Stream);
+    async fn serve(&self, stream: Stream, withheld: BTreeSet<Digest>);
 }
 
 /// The real store, in a directory.
@@ -545,8 +545,8 @@ impl Images for ImageStore {
         self.on_disk(move |store| store.chunk(&digest)).await
     }
 
-    async fn serve(&self, mut stream: Stream) {
-        if let Err(error) = self.server.serve(&mut stream.reader, &mut stream.writer).await {
+    async fn serve(&self, mut stream: Stream, withheld: BTreeSet<Digest>) {
+        if let Err(error) = self.server.serve(&mut stream.reader, &mut stream.writer, &withheld).await {
             tracing::debug!(%error, "an image was not given");
         }
         let _ = stream.writer.finish().await;
@@ -581,7 +581,7 @@ impl Images for NoImages {
     async fn collect(&self, _: BTreeSet<Digest>, _: Duration) -> Result<Option<Digest>, Refusal> {
         Ok(None)
     }
-    async fn serve(&self, mut stream: Stream) {
+    async fn serve(&self, mut stream: Stream, _: BTreeSet<Digest>) {
         let _ = stream.writer.finish().await;
     }
 }

@@ -267,7 +267,7 @@ impl Dial for Peers {
         let (near, far) = tokio::io::duplex(1 << 16);
         tokio::spawn(async move {
             let (mut reader, mut writer) = tokio::io::split(far);
-            let _ = Server::new(store).serve(&mut reader, &mut writer).await;
+            let _ = Server::new(store).serve(&mut reader, &mut writer, &Default::default()).await;
         });
         let (reader, writer) = tokio::io::split(near);
         let limit = self.cut_after.lock().unwrap().take().unwrap_or(usize::MAX);

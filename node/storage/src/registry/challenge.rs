@@ -50,7 +50,7 @@ impl Challenge {
 
 /// Whether a registry may redirect its clients to an address within their reach: any address with TLS, but without TLS only
 /// its own host. So a registry cannot use a node to reach servers that only this node can reach, and no password leaves TLS.
-pub fn may_lead(reach: Reach, from: &Url, to: &Url) -> bool {
+pub fn may_lead(reach: &Reach, from: &Url, to: &Url) -> bool {
     let is_same = from.scheme() == "http" && to.scheme() == "http" && from.host_str() == to.host_str();
     (to.scheme() == "https" || is_same) && to.host_str().is_some_and(|host| reach.allows(host))
 }
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn a_registry_leads_nobody_astray() {
-        let may = |from: &str, to: &str| may_lead(Reach::Any, &from.parse().unwrap(), &to.parse().unwrap());
+        let may = |from: &str, to: &str| may_lead(&Reach::Any, &from.parse().unwrap(), &to.parse().unwrap());
         assert!(may("https://a.example/v2/", "https://b.example/token"));
         assert!(may("http://a.example:5000/v2/", "http://a.example:5001/token"));
         assert!(may("http://a.example/v2/", "https://b.example/blob"));
@@ -83,7 +83,7 @@ mod tests {
         assert!(!may("https://a.example/v2/", "http://a.example/token"));
         assert!(!may("http://a.example/v2/", "ftp://a.example/"));
         let (from, to) = ("https://a.example/v2/".parse().unwrap(), "https://127.0.0.1/token".parse().unwrap());
-        assert!(may_lead(Reach::Any, &from, &to) && !may_lead(Reach::Others, &from, &to));
+        assert!(may_lead(&Reach::Any, &from, &to) && !may_lead(&Reach::Within(Default::default()), &from, &to));
     }
 
     proptest! {

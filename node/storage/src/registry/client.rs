@@ -14,7 +14,7 @@ use super::challenge::{Challenge, may_lead};
 use super::credentials::Credentials;
 use super::error::RegistryError;
 use super::patience::Patience;
-use super::reach::{OthersResolver, Reach};
+use super::reach::Reach;
 use super::reference::Reference;
 use crate::oci::feed::Feeder;
 
@@ -74,15 +74,23 @@ fn is_here(host: &str) -> bool {
     host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
 }
 
-fn connect(address: &Url, patience: &Patience, reach: Reach) -> Result<reqwest::Client, reqwest::Error> {
+fn connect(address: &Url, patience: &Patience, reach: &Reach) -> Result<reqwest::Client, reqwest::Error> {
+    let within = reach.clone();
     let follow = move |attempt: redirect::Attempt<'_>| {
-        let may = attempt.previous().last().is_some_and(|from| may_lead(reach, from, attempt.url()));
+        let may = attempt.previous().last().is_some_and(|from| may_lead(&within, from, attempt.url()));
         match may && attempt.previous().len() <= REDIRECTS_MAX {
             true => attempt.follow(),
             false => attempt.error("the registry leads to where its clients do not follow"),
         }
     };
-    connect_within(reach, address, patience, || redirect::Policy::custom(follow))
+    connect_within(reach, address, patience, || redirect::Policy::custom(follow.clone()))
+}
+
+/// The text of a small page at an address that a tenant has named; none if it cannot be had.
+pub async fn page(address: &str, reach: &Reach, bytes_max: usize) -> Option<String> {
+    let address = Url::parse(address).ok().filter(|url| url.host_str().is_some_and(|host| reach.allows(host)))?;
+    let answer = connect(&address, &Patience::default(), reach).ok()?.get(address).send().await.ok()?;
+    String::from_utf8(read(answer.error_for_status().ok()?, bytes_max).await.ok()?).ok()
 }
 
 /// An HTTP client for one server.
@@ -94,11 +102,11 @@ pub fn connect_to(
     patience: &Patience,
     redirects: impl Fn() -> redirect::Policy,
 ) -> Result<reqwest::Client, reqwest::Error> {
-    connect_within(Reach::Any, address, patience, redirects)
+    connect_within(&Reach::Any, address, patience, redirects)
 }
 
 fn connect_within(
-    reach: Reach,
+    reach: &Reach,
     address: &Url,
     patience: &Patience,
     redirects: impl Fn() -> redirect::Policy,
@@ -113,7 +121,7 @@ fn connect_within(
             .redirect(redirects());
         let builder = match reach {
             Reach::Any => builder,
-            Reach::Others => builder.dns_resolver(OthersResolver),
+            Reach::Within(_) => builder.dns_resolver(reach.clone()),
         };
         // A proxy cannot reach this host's own servers.
         if address.host_str().is_some_and(is_here) { builder.no_proxy() } else { builder }
@@ -153,8 +161,12 @@ impl Registry {
         reach: Reach,
     ) -> Result<Self, RegistryError> {
         let address = Url::parse(&reference.address()).map_err(|error| RegistryError::Address(error.to_string()))?;
+        let reach = if address.scheme() == "http" { reach.without_tls() } else { reach };
+        if !address.host_str().is_some_and(|host| reach.allows(host)) {
+            return Err(RegistryError::Address("it is not open to this tenant".into()));
+        }
         Ok(Registry {
-            http: connect(&address, &patience, reach).map_err(RegistryError::Tls)?,
+            http: connect(&address, &patience, &reach).map_err(RegistryError::Tls)?,
             address,
             reference: reference.clone(),
             scope: Some(format!("repository:{}:pull", reference.repository())),
@@ -211,7 +223,7 @@ impl Registry {
         scope: Option<String>,
     ) -> Result<String, RegistryError> {
         let mut url = Url::parse(realm).map_err(|error| RegistryError::Address(error.to_string()))?;
-        if !may_lead(self.reach, &self.address, &url) {
+        if !may_lead(&self.reach, &self.address, &url) {
             return Err(RegistryError::Address(format!("{url} is no place for a password")));
         }
         let named = [("scope", scope.or(self.scope.clone())), ("service", service)];

@@ -15,6 +15,7 @@ mod reference;
 
 pub use crate::oci::take::TakeError;
 pub(crate) use client::connect_to;
+pub use client::page;
 pub use credentials::Credentials;
 pub use error::RegistryError;
 pub(crate) use patience::Fault;

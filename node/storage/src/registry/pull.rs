@@ -84,7 +84,7 @@ async fn find(registry: &Registry, reference: &Reference, platform: &Platform) -
 /// # Errors
 /// See [`TakeError`].
 pub async fn newest(ask: &Pull) -> Result<String, TakeError> {
-    let registry = Registry::new(&ask.reference, &ask.credentials, Patience::default(), ask.reach)?;
+    let registry = Registry::new(&ask.reference, &ask.credentials, Patience::default(), ask.reach.clone())?;
     match registry.digest().await? {
         Some(digest) => Ok(digest),
         None => Ok(sha256(&registry.manifest(ask.reference.version(), DOCUMENT_BYTES_MAX).await?)),
@@ -134,7 +134,7 @@ async fn stalled(news: watch::Receiver<Progress>, within: Duration) {
 }
 
 async fn take(store: &Store, ask: &Pull, patience: Patience, tell: Tell) -> Result<(Digest, Image), TakeError> {
-    let registry = Arc::new(Registry::new(&ask.reference, &ask.credentials, patience, ask.reach)?);
+    let registry = Arc::new(Registry::new(&ask.reference, &ask.credentials, patience, ask.reach.clone())?);
     let platform = ask.platform.clone().unwrap_or_else(Platform::here);
     let found = find(&registry, &ask.reference, &platform).await?;
     let layers = document::layers(&found.manifest);

@@ -4,7 +4,9 @@
 //! neither by itself, nor by DNS, nor by a redirection.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 
+use fabric::model::Fence;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
 /// Addresses besides the link-local ones at which clouds serve hosts their secrets. Machines cannot reach them, either.
@@ -16,12 +18,12 @@ const SECRETS_V6: [Ipv6Addr; 3] = [
 ];
 
 /// The registries that a node asks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reach {
     /// Any.
     Any,
-    /// Those that other hosts reach, too.
-    Others,
+    /// Those that a fence leaves open, and none on the host itself.
+    Within(Arc<Fence>),
 }
 
 /// Whether only the host itself reaches an address.
@@ -34,32 +36,57 @@ fn is_of_host(address: IpAddr) -> bool {
     }
 }
 
+/// The names of the proxies through which this host reaches registries.
+fn proxies() -> Vec<String> {
+    let named = ["https_proxy", "HTTPS_PROXY", "http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"].map(std::env::var);
+    let url = |text: String| if text.contains("://") { text } else { format!("http://{text}") };
+    named
+        .into_iter()
+        .flatten()
+        .filter_map(|text| Some(reqwest::Url::parse(&url(text)).ok()?.domain()?.to_owned()))
+        .collect()
+}
+
 impl Reach {
     /// Whether a host may be asked, as it stands in an address without a port. A name is judged again when it is looked up.
-    pub fn allows(self, host: &str) -> bool {
+    pub fn allows(&self, host: &str) -> bool {
+        let Reach::Within(fence) = self else { return true };
         let host = host.trim_matches(['[', ']']).trim_end_matches('.');
-        let is_of_host = match host.parse::<IpAddr>() {
-            Ok(address) => is_of_host(address),
-            Err(_) => host == "localhost" || host.ends_with(".localhost"),
-        };
-        self == Reach::Any || !is_of_host
+        match host.parse::<IpAddr>() {
+            Ok(address) => !is_of_host(address) && fence.allows(address),
+            Err(_) => {
+                host != "localhost" && !host.ends_with(".localhost") && proxies().iter().all(|proxy| proxy != host)
+            }
+        }
+    }
+
+    /// The same for registries without TLS, which must have been opened.
+    pub fn without_tls(&self) -> Self {
+        match self {
+            Reach::Any => Reach::Any,
+            Reach::Within(fence) => Reach::Within(Arc::new(fence.all_closed())),
+        }
+    }
+
+    /// Those of the addresses of a name that may be asked.
+    fn open(&self, found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+        found.filter(|address| self.allows(&address.ip().to_string())).collect()
     }
 }
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Looks up names for [`Reach::Others`].
-pub(super) struct OthersResolver;
-
-impl Resolve for OthersResolver {
+impl Resolve for Reach {
     fn resolve(&self, name: Name) -> Resolving {
+        // No registry may have the name of a proxy.
+        let reach = if proxies().iter().any(|proxy| proxy == name.as_str()) { Reach::Any } else { self.clone() };
         Box::pin(async move {
-            let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
-            // Registries cannot have this name, so it is that of the proxy through which the host reaches them.
-            let is_proxy = name.as_str() == "localhost";
-            let open: Vec<SocketAddr> = found.filter(|address| is_proxy || !is_of_host(address.ip())).collect();
+            // A name that does not exist gets the same answer, so that nobody learns which names the operator has.
+            let open = reach.open(tokio::net::lookup_host((name.as_str(), 0)).await.into_iter().flatten());
             match open.is_empty() {
-                true => Err::<Addrs, BoxError>(format!("{} leads to the node's own host", name.as_str()).into()),
+                true => Err::<Addrs, BoxError>(
+                    format!("{} has no address that is open to this tenant", name.as_str()).into(),
+                ),
                 false => Ok(Box::new(open.into_iter()) as Addrs),
             }
         })
@@ -71,7 +98,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tenant_reaches_what_others_reach() {
+    fn a_tenant_reaches_what_others_reach_and_what_was_opened() {
+        let opened = ["10.1.0.0/16", "127.0.0.0/8"].map(|range| range.parse().unwrap()).into();
+        let reach = Reach::Within(Arc::new(Fence::new(["203.0.113.7/32".parse().unwrap()], opened)));
         for closed in [
             "localhost",
             "localhost.",
@@ -84,11 +113,19 @@ mod tests {
             "100.100.100.200",
             "[fe80::1]",
             "[fd00:ec2::254]",
+            "10.0.0.1",
+            "[fd00::1]",
+            "203.0.113.7",
         ] {
-            assert!(!Reach::Others.allows(closed) && Reach::Any.allows(closed), "{closed}");
+            assert!(!reach.allows(closed) && Reach::Any.allows(closed), "{closed}");
         }
-        for open in ["docker.io", "10.0.0.1", "ghcr.io", "localhost.example.org", "[fd00::1]"] {
-            assert!(Reach::Others.allows(open), "{open}");
+        for open in ["docker.io", "10.1.0.1", "ghcr.io", "localhost.example.org", "198.51.100.1"] {
+            assert!(reach.allows(open), "{open}");
         }
+        let found = ["127.0.0.1:0", "10.0.0.1:0", "10.1.0.1:0", "198.51.100.1:0"].map(|it| it.parse().unwrap());
+        assert_eq!(
+            (reach.open(found.into_iter()), reach.without_tls().open(found.into_iter())),
+            (found[2..].into(), vec![found[2]])
+        );
     }
 }

@@ -82,6 +82,8 @@ struct Usage {
 
 /// A service with something to do.
 struct Work {
+    /// For a service of every node, those that run machines of its tenant.
+    own_nodes: Option<BTreeMap<NodeId, Place>>,
     service: ServiceRecord,
     records: BTreeMap<MachineId, MachineRecord>,
     taken: BTreeSet<u32>,
@@ -134,9 +136,17 @@ async fn round(context: &Context, memory: &mut Memory) -> bool {
             let record = record.clone();
             machines.insert(*id, MachineFacts { record, condition, ready_for, up_for, in_use, last_lines });
         }
-        let Work { service, taken, due_ms, is_measured, .. } = work;
+        let Work { service, taken, due_ms, is_measured, own_nodes, .. } = work;
         let (machines, taken) = (&machines, &taken);
-        let facts = Facts { service: &service, machines, taken, nodes: &nodes, due_ms, now_ms, sets_aside };
+        let facts = Facts {
+            service: &service,
+            machines,
+            taken,
+            nodes: own_nodes.as_ref().unwrap_or(&nodes),
+            due_ms,
+            now_ms,
+            sets_aside,
+        };
         let mut steps = decide(&facts);
         if is_measured {
             let usage = memory.loads.entry((service.tenant.clone(), service.name.clone())).or_default();
@@ -173,6 +183,11 @@ fn work(
     let is_due = due_ms.is_some_and(|due| due <= now_ms);
     let record = |id: &MachineId| Some((*id, state.machines.get(id)?.clone()));
     let records: BTreeMap<_, _> = service.members.keys().filter_map(record).collect();
+    let own_nodes = service.spec.every_node.then(|| {
+        let own = nodes.iter().filter(|(node, _)| state.is_for(**node, &service.tenant));
+        own.map(|(node, place)| (*node, place.clone())).collect()
+    });
+    let nodes = own_nodes.as_ref().unwrap_or(nodes);
     let wanted = match (&service.spec.job, service.spec.every_node) {
         // The number of a job's machines follows from its runs.
         (Some(_), _) => 0,
@@ -196,7 +211,7 @@ fn work(
     let taken = state.taken_numbers(service);
     // The ledger knows whether the machine of a job has ended, so its owner is not asked.
     let is_watched = (rolls || changes) && service.spec.job.is_none();
-    Some(Work { service: service.clone(), records, taken, due_ms, is_watched, is_measured })
+    Some(Work { service: service.clone(), records, taken, due_ms, is_watched, is_measured, own_nodes })
 }
 
 /// When a job is due next. `known` caches the last answer.

@@ -15,6 +15,7 @@ mod machines;
 pub mod news;
 pub mod own;
 mod services;
+mod tenants;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -138,6 +139,7 @@ pub fn unwell(wished: &State, observed: &Observed, now_ms: u64) -> Unwell {
     troubles.extend(services);
     troubles.extend(volumes::troubles(wished, observed, now_ms));
     troubles.extend(certificates::troubles(wished, now_ms));
+    troubles.extend(tenants::troubles(wished));
     let rank = |kind| TroubleKind::ALL.iter().position(|other| *other == kind);
     troubles
         .sort_by(|a, b| (rank(a.kind), &a.tenant, &a.name, a.code).cmp(&(rank(b.kind), &b.tenant, &b.name, b.code)));

@@ -9,12 +9,13 @@ use fabric::events::Happening;
 use fabric::human::with_causes;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{PortKind, Role, Subnet};
+use raft_store::command::{Command, WallAsk};
 use raft_store::feed::Doors;
 use raft_store::ledger::Ledger;
 use smartnode_door::forwarded::TrustedProxies;
 use smartnode_door::port::{Door, Listening, Scheme};
 use smartnode_door::table::{MachinePort, Table};
-use smartnode_member::cluster::Cluster;
+use smartnode_member::cluster::{Cluster, pause};
 use smartnode_settings::door::{Acme, FrontDoor};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -34,6 +35,9 @@ const RENEW: Duration = Duration::from_secs(10);
 /// meanwhile.
 const FIRST: Duration = Duration::from_secs(5);
 
+/// Pause between two tries to tell the ledger the ports.
+const NOTE_AGAIN: Duration = Duration::from_secs(2);
+
 /// A front door that runs.
 #[derive(Debug)]
 pub struct Running {
@@ -52,10 +56,28 @@ impl Running {
 
 /// Makes this node a front door, if it is told to be one, which believes the `trusted` proxies before it.
 pub fn start(context: &Arc<Context>, asked: FrontDoor, acme: Option<Acme>, trusted: Vec<Subnet>) -> Option<Running> {
+    tokio::spawn(note_ports(context.cluster.clone(), asked.0.into_iter().flatten().collect()));
     let ports = asked.0?;
     let stop = CancellationToken::new();
     let task = tokio::spawn(run(context.clone(), ports, acme, TrustedProxies(trusted), stop.clone()));
     Some(Running { stop, task })
+}
+
+/// Tells the ledger the ports of this node's front door, or that it has none any more: tokens publish none of them.
+async fn note_ports(cluster: Cluster, ports: Vec<u16>) {
+    let (node, ask) = (cluster.me, Command::Wall(Box::new(WallAsk::Door { node: cluster.me, ports: ports.clone() })));
+    loop {
+        let is_fresh = cluster.ledger.linearizable().await.is_ok();
+        let (level, known) =
+            cluster.ledger.read(|it| (it.settings.feature_level, it.settings.later.doors.get(&node).cloned()));
+        let is_known = is_fresh && known.unwrap_or_default() == ports;
+        if is_known
+            || (is_fresh && level >= ask.needs_level() && cluster.submit(ask.clone()).await.is_ok())
+            || !pause(&cluster, NOTE_AGAIN).await
+        {
+            return;
+        }
+    }
 }
 
 async fn run(

@@ -1,6 +1,7 @@
 //! Orders certificates from an ACME server when they are due. The ledger lets one front door at a time order for a
 //! domain.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,9 +32,9 @@ const BACK_OFF: Duration = Duration::from_secs(120);
 /// The same, at most.
 const BACK_OFF_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The first domain that needs a new certificate: it has none, or less than a third of its validity is left. Domains
-/// whose tenant provides the certificate are left out.
-pub fn due(doors: &Doors, now_ms: u64) -> Option<(&Name, &str)> {
+/// Of each tenant the first domain that needs a new certificate: it has none, or less than a third of its validity is left.
+/// Domains whose tenant provides the certificate are left out.
+pub fn due(doors: &Doors, now_ms: u64) -> BTreeMap<&Name, &str> {
     let lacks = |tenant: &Name, host: &str| {
         let lasts = |record: &CertificateRecord| {
             let certificate = record.certificate.as_ref();
@@ -54,8 +55,11 @@ pub fn due(doors: &Doors, now_ms: u64) -> Option<(&Name, &str)> {
     // Other domains cannot be reached from outside, so an ACME server cannot check them.
     let is_public =
         |host: &str| host.rsplit_once('.').is_some_and(|(_, last)| last != INTERNAL_DOMAIN && last != "localhost");
-    let found = doors.leads.iter().find(|lead| is_public(&lead.host) && lacks(&lead.tenant, &lead.host))?;
-    Some((&found.tenant, &found.host))
+    let found = doors.leads.iter().rev().filter(|lead| is_public(&lead.host) && lacks(&lead.tenant, &lead.host));
+    found.fold(BTreeMap::new(), |mut first, lead| {
+        first.insert(&lead.tenant, lead.host.as_str());
+        first
+    })
 }
 
 /// How long a domain rests after so many failures in a row.
@@ -86,12 +90,12 @@ impl HeldAccount {
     }
 }
 
-/// Orders what is due, one after the other, until it is dropped.
+/// Orders what is due until it is dropped: one after the other, and tenants in turn.
 pub async fn run(cluster: Cluster, acme: Acme, mut doors: watch::Receiver<Arc<Doors>>) {
     let mut held = HeldAccount::default();
     loop {
         let known = doors.borrow_and_update().clone();
-        if let Some((tenant, domain)) = due(&known, cluster.now_ms()) {
+        for (tenant, domain) in due(&known, cluster.now_ms()) {
             // On an error, another front door orders it, or the ledger cannot be reached: there will be another look.
             if let Err(refusal) = order(&cluster, &acme, &known, &mut held, (tenant, domain)).await {
                 tracing::debug!(domain, reason = refusal.message, "its certificate is not ordered here");
@@ -221,7 +225,7 @@ mod tests {
 
     #[test]
     fn certificates_are_ordered_in_time_and_where_none_is_given() {
-        let due_at = |doors: &Doors, now_ms| due(doors, now_ms).map(|(_, host)| host.to_owned());
+        let due_at = |doors: &Doors, now_ms| due(doors, now_ms).into_values().next().map(str::to_owned);
         let host = "a.example.org";
         assert_eq!(due_at(&doors(&["shop", "web.acme.internal", host], vec![]), 0).as_deref(), Some(host));
         let valid = doors(&[host], vec![record(host, Some([0, 900]))]);

@@ -64,6 +64,7 @@ impl Routes {
             key: certificate.map(|certificate| certificate.key.clone()),
             thumbprint: order.map(|order| order.thumbprint.clone()),
             measured: measures.of(&lead.host),
+            tenant: lead.tenant.as_str().into(),
             paths: BTreeMap::new(),
             asleep: BTreeMap::new(),
         }

@@ -15,7 +15,7 @@ use fabric::limits::NODES_MAX;
 use fabric::model::{DEFAULT_NETWORK, GATEWAY_PORT, Vni};
 use fabric::transport::data::PathState;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::Service;
+use netvirt::switch::{Service, Way};
 use raft_store::feed::Mine;
 use raft_store::ledger::Ledger;
 use smartnode_machines::context::Networks;
@@ -252,8 +252,8 @@ impl Overlay {
             open.insert(vni, OpenNetwork { switch, wanted, shut_in, serves, checked_at, accepting, _carrying });
         }
         let Some(opened) = open.get_mut(&vni) else { return Ok(()) };
-        if opened.shut_in.as_deref() != Some("") {
-            opened.lead_outside(vni).await;
+        if opened.shut_in.as_deref() != Some("") || opened.wanted.way != wanted.way {
+            opened.lead_outside(vni, &wanted.way).await;
         }
         let kept: BTreeSet<MachineId> = wanted.guarded.iter().map(|guarded| guarded.port.machine).collect();
         let changed = async {
@@ -274,7 +274,8 @@ impl Overlay {
         if !opened.wanted.asks {
             opened.accepting = None;
         } else if opened.accepting.is_none() {
-            opened.accepting = Some(self.0.guests.accept(opened.switch.listen(GATEWAY_PORT)?));
+            opened.accepting =
+                Some(self.0.guests.accept(&opened.wanted.names.tenant, opened.switch.listen(GATEWAY_PORT)?));
         }
         Ok(())
     }
@@ -309,8 +310,8 @@ impl OpenNetwork {
         self.serves.is_ok()
     }
 
-    async fn lead_outside(&mut self, vni: Vni) {
-        let why = self.switch.lead_outside().await.err().unwrap_or_default();
+    async fn lead_outside(&mut self, vni: Vni, way: &Way) {
+        let why = self.switch.lead_outside(way).await.err().unwrap_or_default();
         if !why.is_empty() && self.shut_in.as_ref() != Some(&why) {
             tracing::warn!(network = %vni, reason = %why, "a network has no way to the outside; it is tried again");
         }
@@ -334,7 +335,7 @@ impl OpenNetwork {
             }
         }
         if self.checked_at.replace(Instant::now()).is_some() {
-            self.lead_outside(vni).await;
+            self.lead_outside(vni, &self.wanted.way.clone()).await;
         }
         Ok(())
     }

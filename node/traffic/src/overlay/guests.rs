@@ -21,6 +21,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct Guest {
     /// The connection.
     pub stream: TcpStream,
+    /// The tenant of its network.
+    pub tenant: String,
     /// Its place among those of its network, free for others once this is dropped.
     pub place: OwnedSemaphorePermit,
 }
@@ -46,22 +48,22 @@ impl Guests {
     }
 
     /// Accepts the connections of one network, until the returned set is dropped.
-    pub fn accept(&self, listeners: Vec<TcpListener>) -> JoinSet<()> {
+    pub fn accept(&self, tenant: &str, listeners: Vec<TcpListener>) -> JoinSet<()> {
         let (mut accepting, places) = (JoinSet::new(), Arc::new(Semaphore::new(PLACES)));
         for listener in listeners {
-            accepting.spawn(accept(listener, places.clone(), self.arrive.clone()));
+            accepting.spawn(accept(listener, tenant.to_owned(), places.clone(), self.arrive.clone()));
         }
         accepting
     }
 }
 
-async fn accept(listener: TcpListener, places: Arc<Semaphore>, arrive: mpsc::Sender<Guest>) {
+async fn accept(listener: TcpListener, tenant: String, places: Arc<Semaphore>, arrive: mpsc::Sender<Guest>) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
                 if let Ok(place) = places.clone().try_acquire_owned() {
                     // If there is no room in the queue, this closes the connection.
-                    let _ = arrive.try_send(Guest { stream, place });
+                    let _ = arrive.try_send(Guest { stream, tenant: tenant.clone(), place });
                 }
             }
             Err(error) => {
@@ -83,7 +85,7 @@ mod tests {
         assert!(guests.arrivals().is_none());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let accepting = guests.accept(vec![listener]);
+        let accepting = guests.accept("default", vec![listener]);
         let (mut clients, mut served) = (Vec::new(), Vec::new());
         for _ in 0..PLACES {
             clients.push(TcpStream::connect(address).await.unwrap());

@@ -14,7 +14,7 @@ use netvirt::names::Names;
 use netvirt::names::server::Server;
 use netvirt::netns::Netns;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{self, Guarded, Outside, Port, Service, SwitchError, Tagged};
+use netvirt::switch::{self, Guarded, Outside, Port, Service, SwitchError, Tagged, Way};
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 
@@ -41,14 +41,14 @@ struct Ways {
 }
 
 impl Ways {
-    async fn lead(&self, switch: &switch::Switch) -> Result<(), SwitchError> {
+    async fn lead(&self, switch: &switch::Switch, way: &Way) -> Result<(), SwitchError> {
         let nodes = self.nodes.lock().await;
         let mut known = self.outside.lock().await;
         let outside = match &*known {
             Some(outside) => outside.clone(),
             None => known.insert(Arc::new(Outside::open(self.node, &nodes).await?)).clone(),
         };
-        outside.lead(switch).await
+        outside.lead(switch, way).await
     }
 
     /// Ends a network's way to the outside. Without `others` that still have one, also removes what the host keeps for
@@ -163,8 +163,8 @@ impl Switch for HostSwitch {
         self.switch.serve(services).await.map_err(|error| with_causes(&error))
     }
 
-    async fn lead_outside(&self) -> Result<(), String> {
-        self.ways.lead(&self.switch).await.map_err(|error| with_causes(&error))
+    async fn lead_outside(&self, way: &Way) -> Result<(), String> {
+        self.ways.lead(&self.switch, way).await.map_err(|error| with_causes(&error))
     }
 
     fn name(&self, names: Names) {

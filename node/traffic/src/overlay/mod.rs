@@ -20,7 +20,7 @@ use fabric::model::Vni;
 use netvirt::directory::Network;
 use netvirt::names::Names;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{Guarded, Port, Service, Tagged};
+use netvirt::switch::{Guarded, Port, Service, Tagged, Way};
 use tokio::net::TcpListener;
 
 pub use self::host::HostSwitches;
@@ -87,11 +87,11 @@ pub trait Switch: Bridge {
     /// In the user's words; another try does the rest.
     async fn serve(&self, services: &[Service]) -> Result<(), String>;
 
-    /// Gives its machines a way to the outside, if they have none.
+    /// Gives its machines this way to the outside.
     ///
     /// # Errors
     /// In the user's words; its machines reach each other all the same, and another try does the rest.
-    async fn lead_outside(&self) -> Result<(), String>;
+    async fn lead_outside(&self, way: &Way) -> Result<(), String>;
 
     /// Sets the names that machines can look up in it.
     fn name(&self, names: Names);

@@ -6,7 +6,7 @@ use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Labels, MachineRecord, SERVICE_LABEL, Vni};
 use netvirt::directory::{Endpoint, Network, Tenant};
 use netvirt::names::{Known, Names, TASKS};
-use netvirt::switch::{Guarded, Port, Service, ServiceMachine, Tagged};
+use netvirt::switch::{Guarded, Port, Service, ServiceMachine, Tagged, Way};
 use raft_store::feed::{Mine, Neighbour, NetworkView, Served};
 use smartnode_settings::ALIASES_LABEL;
 
@@ -38,6 +38,8 @@ pub struct NetworkPlan {
     pub names: Names,
     /// Some of this node's machines may use the API.
     pub asks: bool,
+    /// How far its machines get outside.
+    pub way: Way,
 }
 
 impl NetworkPlan {
@@ -89,14 +91,15 @@ impl NetworkPlan {
                 beside: BTreeMap::new(),
             },
             asks: endpoints.iter().any(|it| here.get(&it.machine).is_some_and(|machine| machine.spec.options.api)),
+            way: Way::default(),
             endpoints,
         }
     }
 
     /// A network without machines.
     pub fn nobody(network: Network) -> Self {
-        let (endpoints, guarded, tagged, services, names) = Default::default();
-        NetworkPlan { network, endpoints, guarded, tagged, services, names, asks: false }
+        let (endpoints, guarded, tagged, services, names, way) = Default::default();
+        NetworkPlan { network, endpoints, guarded, tagged, services, names, asks: false, way }
     }
 
     /// The ports of this node's machines.
@@ -176,6 +179,12 @@ pub fn wanted(view: &Mine, me: NodeId) -> BTreeMap<Vni, NetworkPlan> {
     let here: BTreeMap<_, _> = view.machines.iter().filter(owned).map(|machine| (machine.id, machine)).collect();
     let all = view.networks.iter().map(|network| (network.network.vni, NetworkPlan::of(network, &here)));
     let mut all: BTreeMap<Vni, NetworkPlan> = all.filter(|(_, wanted)| !wanted.guarded.is_empty()).collect();
+    for bounds in view.bounds.values() {
+        let mut own: Vec<_> = all.values_mut().filter(|plan| plan.names.tenant == bounds.tenant.as_str()).collect();
+        let traffic_bytes = bounds.traffic_bytes.and_then(|bytes| bytes.checked_div(own.len() as u64));
+        let way = Way { reach: bounds.is_guarded.then(|| bounds.reach.clone()), traffic_bytes };
+        own.iter_mut().for_each(|plan| plan.way = way.clone());
+    }
     // A machine in several networks can look up the names of all of them, in whichever it asks.
     for machine in here.values().filter(|machine| machine.interfaces.len() > 1) {
         for interface in &machine.interfaces {

@@ -24,6 +24,7 @@ mod tenants;
 mod troubles;
 mod updating;
 mod volumes;
+mod walls;
 
 use std::net::IpAddr;
 
@@ -373,6 +374,23 @@ pub fn begin_order(n: u8, revision: u64) -> NewOrder {
 pub fn step(turn: Turn, command: Command) -> DeployAsk {
     let envelope = Envelope { actor: Actor::fabric(node_id(1)), idempotency: None, at_ms: 0, command };
     DeployAsk::Step { turn, frame: fabric::extension::encode(&envelope) }
+}
+
+pub fn wall(ask: WallAsk) -> Command {
+    Command::Wall(Box::new(ask))
+}
+
+pub fn change_tenant(tenant: &str, change: TenantChange) -> Command {
+    wall(WallAsk::Change { tenant: name(tenant), change, expected_revision: None })
+}
+
+pub fn give_ports(tenant: &str, ports: &str) -> Command {
+    let ports = ports.split_whitespace().map(|ports| ports.parse().unwrap()).collect();
+    change_tenant(tenant, TenantChange { ports: Some(ports), ..TenantChange::default() })
+}
+
+pub fn claim(tenant: &str, host: &str, proof: Proof) -> Command {
+    wall(WallAsk::Claim { tenant: name(tenant), host: host.to_owned(), proof })
 }
 
 pub fn put_member(tenant: &str, member: &str, role: AccessRole) -> Command {

@@ -313,6 +313,24 @@ fn deploy_command() -> impl Strategy<Value = Command> {
     (prop_oneof![Just("shop"), Just("blog")], asked).prop_map(|(project, ask)| deploy(project, ask))
 }
 
+fn wall_command() -> impl Strategy<Value = Command> {
+    let host = || prop_oneof![Just("example"), Just("a.example")];
+    prop_oneof![
+        (tenant(), prop_oneof![Just(""), Just("80-81"), Just("81-9000")])
+            .prop_map(|(of, ports)| give_ports(of.as_str(), ports)),
+        (tenant(), 0..Bound::COUNTED, 0..3_u64).prop_map(|(of, at, most)| {
+            change_tenant(
+                of.as_str(),
+                TenantChange { limits: vec![(Bound::ALL[at].0, Some(most))], ..Default::default() },
+            )
+        }),
+        (tenant(), host()).prop_map(|(of, host)| claim(of.as_str(), host, Proof::Dns)),
+        (tenant(), host()).prop_map(|(tenant, host)| wall(WallAsk::Release { tenant, host: host.into() })),
+        (small(), proptest::option::of(tenant()))
+            .prop_map(|(n, tenant)| wall(WallAsk::Dedicate { node: node_id(n), tenant })),
+    ]
+}
+
 fn machine_command() -> impl Strategy<Value = Command> {
     use crate::command::CommandV1::*;
     let m = || small().prop_map(machine_id);
@@ -478,6 +496,7 @@ fn ask() -> impl Strategy<Value = Ask> {
             1 => setting_command().boxed(),
             1 => access_command().boxed(),
             1 => deploy_command().boxed(),
+            1 => wall_command().boxed(),
         ],
         prop_oneof![6 => Just(1u8), 2 => small()],
         proptest::option::weighted(0.1, tenant()),

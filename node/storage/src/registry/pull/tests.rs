@@ -213,7 +213,7 @@ impl Dial for Peer {
         let ((near, far), server) = (tokio::io::duplex(1 << 16), Server::new(self.0.clone()));
         tokio::spawn(async move {
             let (mut reader, mut writer) = tokio::io::split(far);
-            let _ = server.serve(&mut reader, &mut writer).await;
+            let _ = server.serve(&mut reader, &mut writer, &Default::default()).await;
         });
         let (reader, writer) = tokio::io::split(near);
         Ok(Pipe { reader: Box::new(reader), writer: Box::new(writer) })

@@ -1,4 +1,4 @@
-//! Limits of inotify for many machines. The kernel counts the use of all machines together as that of the host's root
+//! Tables of the kernel that all machines share. It counts their use of inotify together as that of the host's root
 //! (`inc_ucount`, and user_namespaces(7) for how limits nest). It allows 128 instances by default, so that one machine
 //! could take them all.
 #![expect(clippy::disallowed_methods, reason = "kernel settings are not the data directory")]
@@ -13,9 +13,19 @@ const SHARES: [Share; 2] = [
     ("/proc/sys/fs/inotify/max_user_watches", 1 << 22, "/proc/sys/user/max_inotify_watches", 1 << 17),
 ];
 
+/// Further tables, each with the size that a host gets: by default they have room for 1,024 neighbours in all networks, and for
+/// 4,096 terminals.
+const TABLES: [(&str, u64); 5] = [
+    ("/proc/sys/net/ipv4/neigh/default/gc_thresh2", 1 << 15),
+    ("/proc/sys/net/ipv4/neigh/default/gc_thresh3", 1 << 16),
+    ("/proc/sys/net/ipv6/neigh/default/gc_thresh2", 1 << 15),
+    ("/proc/sys/net/ipv6/neigh/default/gc_thresh3", 1 << 16),
+    ("/proc/sys/kernel/pty/max", 1 << 18),
+];
+
 /// Raises the limits of the host if they are too low for many machines.
 pub fn make_room() {
-    for (host, wanted, ..) in SHARES {
+    for (host, wanted) in SHARES.map(|(host, wanted, ..)| (host, wanted)).into_iter().chain(TABLES) {
         let now = fs::read_to_string(host).ok().and_then(|text| text.trim().parse::<u64>().ok());
         if now.is_some_and(|now| now < wanted)
             && let Err(error) = fs::write(host, wanted.to_string())

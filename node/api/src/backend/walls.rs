@@ -1,0 +1,86 @@
+//! The interface between the admin port and the walls between tenants.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use async_trait::async_trait;
+use axum::body::Bytes;
+use fabric::model::{Bound, Limit, Name, PortGrant, Subnet, TenantRecord};
+use futures_util::stream::BoxStream;
+
+use super::{Page, Query, Read, Result, Write};
+use crate::failure::Failure;
+use crate::types::{OwnedDomain, Walls};
+
+/// Changes of a tenant's walls; what is absent stays.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WallChange {
+    /// Further limits; none is no limit.
+    pub limits: Vec<(Bound, Option<u64>)>,
+    /// All ports that it is given.
+    pub ports: Option<Vec<PortGrant>>,
+    /// All ranges that are opened for it.
+    pub reach: Option<Vec<Subnet>>,
+    /// Whether it is guarded.
+    pub is_guarded: Option<bool>,
+}
+
+fn parsed<T: std::str::FromStr<Err: ToString>>(field: &str, texts: Option<Vec<String>>) -> Result<Option<Vec<T>>> {
+    let one = |text: &String| text.parse().map_err(|error: T::Err| Failure::invalid(field, text, error.to_string()));
+    texts.map(|texts| texts.iter().map(one).collect()).transpose()
+}
+
+impl WallChange {
+    /// Reads the fields of a request.
+    ///
+    /// # Errors
+    /// `invalid`.
+    pub fn read(
+        limits: BTreeMap<String, Option<u64>>,
+        [ports, reach]: [Option<Vec<String>>; 2],
+        is_guarded: Option<bool>,
+    ) -> Result<Self> {
+        let unknown =
+            |name: &str| Failure::invalid("limits", name, format!("one of {}", Bound::ALL.map(|it| it.1).join(", ")));
+        let limits =
+            limits.into_iter().map(|(name, most)| Ok((Bound::named(&name).ok_or_else(|| unknown(&name))?, most)));
+        let (ports, reach) = (parsed("ports", ports)?, parsed("reach", reach)?);
+        Ok(WallChange { limits: limits.collect::<Result<_>>()?, ports, reach, is_guarded })
+    }
+}
+
+/// Whose share the requests of a tenant's tokens use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Party {
+    /// The tenant at the top of its tree.
+    pub name: Name,
+    /// Its requests in a second; none is no limit.
+    pub per_second: Option<u64>,
+}
+
+/// Walls of tenants, their domains, and the audit, as the admin port uses them.
+#[async_trait]
+pub trait WallBackend: Send + Sync {
+    /// The walls of a tenant, as far as this node knows.
+    fn walls(&self, tenant: &Name) -> Walls;
+    /// The party of a tenant.
+    fn party(&self, tenant: &Name) -> Party;
+    /// Changes a tenant's quota and walls in one entry. With `new`, which has the tenant above it, creates the tenant in that.
+    async fn change_walls(
+        &self,
+        write: &Write,
+        (tenant, new): (&Name, Option<Option<Name>>),
+        quota: Vec<Limit>,
+        change: WallChange,
+    ) -> Result<TenantRecord>;
+    /// Gives a node to a tenant, or back to all.
+    async fn dedicate(&self, write: &Write, node: &str, tenant: Option<Name>) -> Result<()>;
+    /// The domains that a tenant owns, by name.
+    async fn owned_domains(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<OwnedDomain>>;
+    /// Gives a domain to a tenant: for an operator at once, for others if this node finds its proof.
+    async fn own_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<OwnedDomain>;
+    /// Takes it away.
+    async fn release_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<()>;
+    /// All entries of the audit that this node has, as lines of JSON.
+    async fn audit(&self) -> Result<BoxStream<'static, io::Result<Bytes>>>;
+}

@@ -1,0 +1,38 @@
+//! Walls of the node in memory, which keeps none.
+
+use super::*;
+use crate::types::{DomainProof, OwnedDomain, Walls};
+
+#[async_trait]
+impl WallBackend for Fake {
+    fn walls(&self, _: &Name) -> Walls {
+        Walls::default()
+    }
+    fn party(&self, tenant: &Name) -> Party {
+        Party { name: tenant.clone(), per_second: None }
+    }
+    async fn change_walls(
+        &self,
+        write: &Write,
+        (tenant, _): (&Name, Option<Option<Name>>),
+        quota: Vec<Limit>,
+        _: WallChange,
+    ) -> Result<TenantRecord> {
+        self.limit_tenant(write, tenant, quota).await
+    }
+    async fn dedicate(&self, _: &Write, _: &str, _: Option<Name>) -> Result<()> {
+        Ok(())
+    }
+    async fn owned_domains(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<OwnedDomain>> {
+        Ok(page(std::iter::empty(), query))
+    }
+    async fn own_domain(&self, _: &Write, _: &Name, host: &str) -> Result<OwnedDomain> {
+        Ok(OwnedDomain { name: host.to_owned(), proof: DomainProof::Granted, created_ms: 1, lapsed_ms: None })
+    }
+    async fn release_domain(&self, _: &Write, _: &Name, _: &str) -> Result<()> {
+        Ok(())
+    }
+    async fn audit(&self) -> Result<BoxStream<'static, std::io::Result<axum::body::Bytes>>> {
+        Ok(Box::pin(futures_util::stream::empty()))
+    }
+}

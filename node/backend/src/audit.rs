@@ -1,0 +1,134 @@
+//! Keeps the audit on this node's disk, since the ledger has only its last entries, and gives all of it out.
+//!
+//! The files are not synced: what a crash takes from their end is still in the ledger.
+#![expect(clippy::disallowed_methods, reason = "no decision depends on these files: simulated hosts have none")]
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use bytes::Bytes;
+use fabric::model::Role;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use smartnode_api::backend::Result;
+use smartnode_api::failure::Failure;
+use smartnode_backup::audit::{index_of, line};
+use smartnode_member::cluster::pause;
+use smartnode_storage::stream::blocking;
+
+use super::NodeBackend;
+
+/// Their directory, in the data directory.
+pub const DIRECTORY: &str = "audit";
+/// The older file and the newer one.
+pub const FILES: [&str; 2] = ["older.jsonl", "newer.jsonl"];
+/// The newer file takes the place of the older one at this size, which is about 350,000 entries.
+const FILE_BYTES_MAX: u64 = 128 << 20;
+/// The last whole line of a file is within so many bytes of its end.
+const TAIL_BYTES: u64 = 64 << 10;
+/// Pause between two looks at the ledger.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// Held while the files are changed or opened.
+static FILING: Mutex<()> = Mutex::new(());
+
+/// The length of a file up to its last whole line, and the index in that line.
+fn end_of(file: &mut File) -> io::Result<(u64, u64)> {
+    let begin = file.metadata()?.len().saturating_sub(TAIL_BYTES);
+    let mut tail = Vec::new();
+    file.seek(SeekFrom::Start(begin))?;
+    file.read_to_end(&mut tail)?;
+    let mut length = begin + tail.len() as u64;
+    for text in tail.split_inclusive(|byte| *byte == b'\n').rev() {
+        match index_of(text) {
+            Some(last) if text.ends_with(b"\n") => return Ok((length, last)),
+            _ => length -= text.len() as u64,
+        }
+    }
+    Ok((length, 0))
+}
+
+/// A file that is open at its beginning, with the length of its whole lines.
+type Opened = (File, u64);
+
+/// The files that there are, and the index of their last entry.
+fn opened(directory: &Path) -> io::Result<(Vec<Opened>, u64)> {
+    let (mut files, mut last) = (Vec::new(), 0);
+    for mut file in FILES.iter().filter_map(|name| File::open(directory.join(name)).ok()) {
+        let (length, index) = end_of(&mut file)?;
+        file.rewind()?;
+        files.push((file, length));
+        last = last.max(index);
+    }
+    Ok((files, last))
+}
+
+/// The next piece of a file, and the rest.
+async fn piece(mut file: io::Take<File>) -> io::Result<Option<(Bytes, io::Take<File>)>> {
+    let read = move || {
+        let mut bytes = Vec::new();
+        file.by_ref().take(TAIL_BYTES).read_to_end(&mut bytes)?;
+        Ok((!bytes.is_empty()).then(|| (bytes.into(), file)))
+    };
+    blocking(read).await.map_err(io::Error::other)?
+}
+
+impl NodeBackend {
+    fn audit_directory(&self) -> Option<PathBuf> {
+        self.context.seams.disk.path().map(|path| path.join(DIRECTORY)).filter(|_| self.cluster.role == Role::Voter)
+    }
+
+    /// The entries of the ledger after an index, as lines.
+    fn audit_after(&self, index: u64) -> String {
+        let audit = self.cluster.ledger.read(|state| state.audit.clone());
+        let new = audit.iter().rev().take_while(|entry| entry.index > index).count();
+        audit.iter().skip(audit.len() - new).map(|entry| line(entry)).collect()
+    }
+
+    fn file_audit(&self, directory: &Path) -> io::Result<()> {
+        let _filing = FILING.lock();
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        let ([older, newer], last) = (FILES.map(|name| directory.join(name)), opened(directory)?.1);
+        let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&newer)?;
+        let length = end_of(&mut file)?.0;
+        file.set_len(length)?;
+        file.write_all(self.audit_after(last).as_bytes())?;
+        if length > FILE_BYTES_MAX {
+            file.sync_all()?;
+            fs::rename(newer, older)?;
+        }
+        Ok(())
+    }
+
+    /// See [`smartnode_api::backend::WallBackend::audit`].
+    pub(super) async fn whole_audit(&self) -> Result<BoxStream<'static, io::Result<Bytes>>> {
+        let (backend, directory) = (self.clone(), self.audit_directory());
+        let read = move || {
+            let _filing = FILING.lock();
+            let (files, last) = directory.as_deref().map(opened).transpose()?.unwrap_or_default();
+            Ok((files, backend.audit_after(last)))
+        };
+        let read = blocking(read).await.map_err(io::Error::other).and_then(|read| read);
+        let (files, rest) = read.map_err(|error| Failure::internal(format!("the audit cannot be read: {error}")))?;
+        let filed = stream::iter(files).flat_map(|(file, length)| stream::try_unfold(file.take(length), piece));
+        Ok(filed.chain(stream::iter([Ok(Bytes::from(rest))])).boxed())
+    }
+}
+
+/// Adds new entries to the files until the node stops.
+pub async fn keep(backend: NodeBackend) {
+    let (Some(directory), mut filed) = (backend.audit_directory(), 0) else { return };
+    while pause(&backend.cluster, LOOK).await {
+        let count = backend.cluster.ledger.read(|state| state.settings.audit_count);
+        if count != filed && !backend.hosting.room.borrow().full {
+            let (backend, directory) = (backend.clone(), directory.clone());
+            match blocking(move || backend.file_audit(&directory)).await {
+                Ok(Ok(())) => filed = count,
+                failed => tracing::debug!(?failed, "the audit is not kept on the disk now"),
+            }
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! `domain`: the domains that a tenant owns.
+
+use axum::http::Method;
+use clap::Subcommand;
+use fabric::human;
+use serde_json::json;
+use smartnode_api::client::segment;
+use smartnode_api::types::{DomainProof, OwnedDomain};
+use smartnode_settings::error::Result;
+
+use super::flags::{ListArgs, PlainListArgs};
+use super::lists::{list_all, list_query};
+use super::output::{self, Row};
+use super::session::Session;
+
+/// `domain`.
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum DomainCommand {
+    /// Make a domain the tenant's: an operator gives it, others are told how to prove it
+    #[command(visible_alias = "create")]
+    Add {
+        /// Such as example.org.
+        name: String,
+    },
+    /// List the domains that the tenant owns; door list shows where they lead
+    #[command(visible_alias = "ls")]
+    List(PlainListArgs),
+    /// Give a domain up, so that another tenant can have it
+    #[command(visible_aliases = ["rm", "delete"])]
+    Remove {
+        /// Its name.
+        name: String,
+    },
+}
+
+impl Row for OwnedDomain {
+    const COLUMNS: &'static [&'static str] = &["name", "names below", "proof", "added"];
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+    fn cells(&self, now_ms: u64) -> Vec<String> {
+        let (below, proof) = match self.proof {
+            DomainProof::Granted => ("yes", "given by an operator"),
+            DomainProof::Dns => ("yes", "DNS"),
+            DomainProof::Http => ("no", "HTTP"),
+        };
+        let gone = self.lapsed_ms.map(|since| format!(", gone {}", human::age(now_ms, since))).unwrap_or_default();
+        vec![self.name.clone(), below.to_owned(), format!("{proof}{gone}"), human::age(now_ms, self.created_ms)]
+    }
+}
+
+/// `domain`.
+pub async fn run(session: &mut Session, command: DomainCommand) -> Result<()> {
+    let (output, all) = (session.global.output, session.tenant_path("owned-domains"));
+    match command {
+        DomainCommand::Add { name } => {
+            let domain: OwnedDomain =
+                session.write(Method::PUT, &format!("{all}/{}", segment(&name)), &json!({})).await?;
+            output::one(output, &domain, &domain.name, || format!("{}\n", domain.name))
+        }
+        DomainCommand::List(_) => {
+            output::list(output, &list_all::<OwnedDomain>(session, &all, &list_query(&ListArgs::default())).await?)
+        }
+        DomainCommand::Remove { name } => {
+            session.confirm(&format!("Give up the domain {name}"))?;
+            session.write_only(Method::DELETE, &format!("{all}/{}", segment(&name)), &json!({})).await?;
+            session.say_done(&format!("domain {name} is released"))
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Tenants with tokens, on the cluster DSL.
+#![expect(clippy::disallowed_methods, reason = "writes tokens into files")]
+
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+
+use crate::{Cluster, Reply};
+
+/// Programs in the image `base` of each tenant.
+const PROGRAMS: [&str; 9] = [
+    "/bin/sh",
+    "/bin/sleep",
+    "/bin/cat",
+    "/bin/ls",
+    "/bin/dd",
+    "/usr/bin/perl",
+    "/usr/bin/curl",
+    "/usr/bin/head",
+    "/usr/bin/yes",
+];
+
+/// Somebody who has an `admin`'s token of a tenant, and asks the first node.
+pub struct Tenant<'a> {
+    cluster: &'a Cluster,
+    /// The tenant's name.
+    pub name: &'a str,
+    /// The token.
+    pub token: String,
+}
+
+/// Words at their spaces.
+pub fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
+impl<'a> Tenant<'a> {
+    /// Creates a tenant with these flags, with the image `base` and a token.
+    ///
+    /// # Panics
+    /// When that is refused.
+    pub fn create(cluster: &'a Cluster, name: &'a str, flags: &str) -> Self {
+        cluster.cli(0, &words(&format!("tenant create {name} {flags}"))).ok();
+        cluster.cli(0, &[&["--tenant", name, "image", "from-host", "base"][..], &PROGRAMS].concat()).ok();
+        let made =
+            cluster.cli(0, &words(&format!("token create --api --tenant {name} --role admin -o json"))).ok().json();
+        let token = made["token"].as_str().expect("a token").to_owned();
+        let file =
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(cluster.path(&format!("{name}.token")));
+        file.and_then(|mut file| file.write_all(token.as_bytes())).expect("a file");
+        Tenant { cluster, name, token }
+    }
+
+    /// Prepares a command with the token.
+    pub fn command(&self, arguments: &[&str]) -> Command {
+        let file = self.cluster.path(&format!("{}.token", self.name)).display().to_string();
+        let mut command =
+            self.cluster.lab.client(0, &[&["--token-file", &file, "--tenant", self.name], arguments].concat());
+        command.stdin(Stdio::null());
+        command
+    }
+
+    /// Runs a command line, and after it a script of the shell unless that is empty.
+    ///
+    /// # Panics
+    /// When the program cannot be started.
+    pub fn script(&self, line: &str, script: &str) -> Reply {
+        let shell = if script.is_empty() { vec![] } else { vec!["--", "/bin/sh", "-c", script] };
+        Reply::of(&self.command(&[words(line), shell].concat()).output().expect("the CLI runs"))
+    }
+
+    /// Runs a command line.
+    pub fn cli(&self, line: &str) -> Reply {
+        self.script(line, "")
+    }
+
+    /// Creates a machine that runs a script, without waiting for it. It has no network unless the flags name one.
+    pub fn start(&self, name: &str, flags: &str, script: &str) -> Reply {
+        let network = if flags.contains("--network") { "" } else { "--network none" };
+        self.script(&format!("machine create {name} --image base {network} {flags}"), script)
+    }
+
+    /// The status of one of its machines, as an operator sees it.
+    pub fn status(&self, machine: &str) -> Value {
+        let path = format!("/v1/tenants/{}/machines/{machine}", self.name);
+        self.cluster.get(0, &path).map(|mut machine| machine["status"].take()).unwrap_or_default()
+    }
+}
