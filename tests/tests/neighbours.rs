@@ -1,0 +1,223 @@
+//! Whoever takes too much of a node pays for it, and learns nothing of the others.
+#![expect(clippy::disallowed_methods, reason = "writes an audit into a file")]
+
+use std::fs;
+use std::time::Duration;
+
+use serde_json::Value;
+use smartnode_tests::hosts::SmallDisk;
+use smartnode_tests::http::{self, Answer};
+use smartnode_tests::machines::IDLE;
+use smartnode_tests::tenants::{Tenant, words};
+use smartnode_tests::{Cluster, poll};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn wait_reason(tenant: &Tenant<'_>, machine: &str, reason: &str) {
+    let has = || tenant.status(machine)["reason"].as_str().is_some_and(|told| told.contains(reason)).then_some(());
+    poll::until_or(PATIENCE, has, || format!("{machine} does not say {reason:?}: {}", tenant.status(machine)));
+}
+
+fn wait_told(tenant: &Tenant<'_>, kind: &str) {
+    poll::until(kind, PATIENCE, || tenant.cli("events").ok().stdout.contains(kind).then_some(()));
+}
+
+/// Starts the machine `db` with a script that prints a line when it has taken what it needs. Returns its process id.
+fn settle(tenant: &Tenant<'_>, flags: &str, script: &str) -> Value {
+    tenant.start("db", &format!("{flags} --wait"), script).ok();
+    poll::until("db has what it needs", PATIENCE, || {
+        tenant.cli("machine logs db").ok().stdout.contains('\n').then_some(())
+    });
+    tenant.status("db")["pid"].take()
+}
+
+fn writes(mebibytes: u32) -> String {
+    format!("dd if=/dev/zero of=/data bs=1M count={mebibytes} 2>/dev/null; echo written; {IDLE}")
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn who_fills_a_disk_is_stopped_and_not_who_has_the_largest() {
+    let cluster = Cluster::hosts(1, "fill");
+    let _disk = SmallDisk::mount(&cluster.lab.host(0).data_dir, 400);
+    // The cluster must be dropped before the disk, which has the list of control groups to remove.
+    let mut cluster = cluster;
+    cluster.init();
+    let a = Tenant::create(&cluster, "a", "--limit machine-disk=8MiB --limit node-disk=40MiB");
+    let b = Tenant::create(&cluster, "b", "--limit node-disk=300MiB");
+    let db = settle(&b, "", &writes(180));
+
+    a.start("large", "", &writes(12)).ok();
+    wait_reason(&a, "large", "may have 8 MiB (machine_disk_bytes)");
+    wait_told(&a, "machine-over-limit");
+    cluster.cli(0, &words("tenant update a --limit machine-disk=64MiB")).ok();
+    poll::until("it runs again", PATIENCE, || (a.status("large")["state"] == "running").then_some(()));
+
+    let mut number = 0;
+    poll::until("one of its small machines is stopped", PATIENCE, || {
+        number += 1;
+        a.start(&format!("m{number}"), "--wait --timeout 2s", &writes(8));
+        a.cli("events").ok().stdout.contains("machine-disk-full").then_some(())
+    });
+    assert_eq!(b.status("db")["pid"], db);
+    assert!(!b.cli("events").ok().stdout.contains("is stopped"));
+}
+
+fn holds(mebibytes: u32) -> String {
+    format!("exec perl -e '$| = 1; vec($x, ({mebibytes} << 20) - 1, 8) = 1; print \"held\\n\"; sleep 999'")
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn who_takes_all_memory_or_all_processes_loses_them() {
+    let mut cluster = Cluster::hosts(1, "pool");
+    let memory = fs::read_to_string("/proc/meminfo").expect("a kernel");
+    // Machines get 640 MiB.
+    let all_kib: u64 = memory.split_whitespace().nth(1).and_then(|all| all.parse().ok()).expect("its memory");
+    cluster
+        .lab
+        .start_daemon(0, &["init", "--keep-memory", &format!("{}KiB", all_kib - (1_152 << 10))])
+        .expect("a daemon");
+    cluster.wait_ready(0);
+    let (a, b) = (Tenant::create(&cluster, "a", ""), Tenant::create(&cluster, "b", ""));
+    let db = settle(&b, "--memory 320MiB", &holds(300));
+    let score = || fs::read_to_string(format!("/proc/{db}/oom_score_adj")).ok()?.trim().parse::<u32>().ok();
+    poll::until("its guarantee protects it", PATIENCE, || score().filter(|score| *score < 300));
+    for number in 0..10 {
+        a.start(&format!("m{number}"), "--memory 8MiB --cpu 0.01 --restart never", &holds(80)).ok();
+    }
+    wait_told(&a, "out of memory");
+    (0..10).for_each(|number| _ = a.cli(&format!("machine delete m{number} --yes --wait")).ok());
+    assert_eq!(b.status("db")["pid"], db);
+
+    // Machines may have three quarters of the daemon's processes.
+    let daemon = cluster.lab.daemon_pid(0).expect("a daemon").to_string();
+    cluster.run_on(0, "prlimit", &["--pid", &daemon, "--nproc=200:"]).ok();
+    let forks = "exec perl -e 'for (1 .. 400) { $child = fork; sleep 999 if defined $child && !$child } sleep 999'";
+    a.start("forks", "--stop-timeout 1s", forks).ok();
+    wait_reason(&a, "forks", "most processes");
+    assert_eq!(b.script("exec db", "echo still").ok().stdout, "still\n");
+    assert_eq!(b.status("db")["pid"], db);
+}
+
+fn ask(cluster: &Cluster, tenant: &Tenant<'_>, method: &str, path: &str) -> Answer {
+    let authorization = format!("Authorization: Bearer {}", tenant.token);
+    http::ask(
+        &cluster.lab.host(0).admin_socket(),
+        method,
+        path,
+        &[&authorization],
+        if method == "GET" { "" } else { "{}" },
+    )
+}
+
+fn streams_are_shared(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>) {
+    let socket = cluster.lab.host(0).admin_socket();
+    let follow = |token: &str| {
+        let head = format!("GET /v1/events HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n");
+        let (mut stream, mut status) = (http::open(&socket, &head), [0; 12]);
+        std::io::Read::read_exact(&mut stream, &mut status).expect("an answer");
+        status.ends_with(b"200").then_some(stream)
+    };
+    let held: Vec<_> = std::iter::from_fn(|| follow(&a.token)).collect();
+    assert_eq!(held.len(), 128);
+    a.cli(&format!("tenant create below --parent {}", a.name)).ok();
+    let below = cluster.cli(0, &words("token create --api --tenant below --role viewer -o json")).ok().json();
+    assert!(follow(below["token"].as_str().expect("a token")).is_none(), "tenants below have the same share");
+    b.cli("machine logs zebra").ok();
+    cluster.cli(0, &words("node drain n2 --wait")).ok();
+    cluster.cli(0, &words("node uncordon n2")).ok();
+}
+
+/// Every operation of the API, with the names of the tenant's own things and with those of the other one.
+fn names_stay_inside(cluster: &Cluster, a: &Tenant<'_>) {
+    a.start("huge", "--memory 900GiB", IDLE).ok();
+    wait_told(a, "machine-waiting");
+    let mut said =
+        ["machine inspect huge", "machine list", "events", "tenant list"].map(|line| a.cli(line).ok().stdout).concat();
+    assert!(said.contains("no node has room for it"), "{said}");
+    let document = cluster.get(0, "/v1/openapi.json").expect("a description");
+    for (path, methods) in
+        document["paths"].as_object().expect("paths").iter().filter(|(path, _)| *path != "/v1/events")
+    {
+        for method in methods.as_object().expect("methods").keys().map(|method| method.to_uppercase()) {
+            let filled = |tenant: &str, name: &str| {
+                let part = |part| {
+                    if part == "{tenant}" {
+                        tenant
+                    } else if str::starts_with(part, '{') {
+                        name
+                    } else {
+                        part
+                    }
+                };
+                path.split('/').map(part).collect::<Vec<_>>().join("/")
+            };
+            if path.contains("{tenant}") {
+                let [foreign, missing] =
+                    ["okapi", "nobody"].map(|tenant| ask(cluster, a, &method, &filled(tenant, "zebra")));
+                assert!(
+                    foreign.status >= 400 && foreign.body.replace("okapi", "nobody") == missing.body,
+                    "{method} {path}: {foreign:?}"
+                );
+            }
+            if method == "GET" && !path.contains("/forward") {
+                said += &ask(cluster, a, &method, &filled(a.name, "own")).body;
+            }
+        }
+    }
+    let rare = ["okapi", "zebra", "n1\"", "n2\"", " n1", " n2", "10.77.", "freest", "root@"];
+    let told =
+        rare.iter().find_map(|word| said.find(word)).map(|at| &said[at.saturating_sub(200)..said.len().min(at + 50)]);
+    assert_eq!(told, None);
+}
+
+fn a_token_of_a_service_stays_at_home(a: &Tenant<'_>, b: &Tenant<'_>) {
+    for tenant in [a, b] {
+        tenant.script("service create api --image base --api --wait", IDLE).ok();
+    }
+    let token = a.script("exec api-1", "cat /run/secrets/smartnode-token").ok().stdout;
+    let curl = format!("curl -so /dev/null -w '%{{http_code}}' -H 'Authorization: Bearer {}'", token.trim());
+    let ask = format!("{curl} ${{SMARTNODE_SERVICE%/v1/*}}/v1/tenants/a/services/api");
+    assert_eq!([a, b].map(|tenant| tenant.script("exec api-1", &ask).ok().stdout), ["200", "401"]);
+}
+
+fn the_audit_has_it_all(cluster: &Cluster, a: &Tenant<'_>) {
+    a.script("exec own", "true").ok();
+    let (audit, file) =
+        (cluster.cli(0, &["audit", "export"]).ok().stdout, cluster.path("audit.jsonl").display().to_string());
+    let entries: Vec<Value> = audit.lines().map(|line| serde_json::from_str(line).expect("an entry")).collect();
+    let is_exec = |entry: &Value| {
+        entry["verb"] == "exec-in" && entry["about"] == "own" && entry["who"].to_string().contains("token a/")
+    };
+    assert!(entries.iter().any(is_exec), "{audit}");
+    let verified = |text: &str| {
+        fs::write(&file, text).expect("a file");
+        cluster.cli(0, &["audit", "verify", &file])
+    };
+    assert!(
+        verified(&format!("\u{feff}{}", audit.replace('\n', "\r\n")))
+            .ok()
+            .stdout
+            .contains("from the founding of the cluster on")
+    );
+    verified(&audit.replace("exec-in", "copy-files")).expect(1, &["was changed"]);
+    assert_eq!(a.cli("audit export").code, 4);
+    let kept = cluster.lab.host(0).data_dir.join("audit/newer.jsonl");
+    poll::until("the node keeps it", PATIENCE, || {
+        fs::read_to_string(&kept).ok().filter(|kept| kept.starts_with(&audit))
+    });
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_tenant_has_its_share_of_the_admin_port_and_hears_of_nobody_else() {
+    let cluster = &Cluster::of(2, "share");
+    let (a, b) = (Tenant::create(cluster, "a", ""), Tenant::create(cluster, "okapi", ""));
+    a.start("own", "--network default --wait", IDLE).ok();
+    b.start("zebra", "--network default --wait", IDLE).ok();
+    streams_are_shared(cluster, &a, &b);
+    names_stay_inside(cluster, &a);
+    a_token_of_a_service_stays_at_home(&a, &b);
+    the_audit_has_it_all(cluster, &a);
+}
