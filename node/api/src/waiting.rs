@@ -125,6 +125,10 @@ pub fn machine(wanted: AwaitedState, seen: &One<MachineView>) -> Result<Option<S
         }
     }
     match wanted {
+        // A run from before the last request for a restart is about to end.
+        AwaitedState::Running if status.state == MachineState::Running && asked_since => {
+            Ok(Some(format!("machine {name} is about to be restarted")))
+        }
         AwaitedState::Running if status.state == MachineState::Running => Ok(None),
         // The machine did its work and ended before the client looked.
         AwaitedState::Running | AwaitedState::Ready if view.record.ended == Some(0) => Ok(None),
