@@ -32,7 +32,7 @@ const LINES: [(&str, &str); 13] = [
 ];
 
 /// Situations that a long swarm of whole nodes under all faults must reach.
-pub const SITUATIONS: [&str; 94] = [
+pub const SITUATIONS: [&str; 96] = [
     "balanced",
     "copies-compared",
     "copies-damaged",
@@ -63,6 +63,7 @@ pub const SITUATIONS: [&str; 94] = [
     "lapses",
     "layer-lost",
     "layer-swept",
+    "ledger-bytes-refused",
     "left",
     "level-raised",
     "lost-disks",
@@ -84,6 +85,7 @@ pub const SITUATIONS: [&str; 94] = [
     "removed",
     "repeated",
     "reservation-given-back",
+    "revoked-token-refused",
     "rot-refused",
     "rotted",
     "service-replaced",

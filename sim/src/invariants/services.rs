@@ -16,6 +16,9 @@ pub fn check(state: &State) -> Vec<String> {
 
 fn unsettled(state: &State, service: &ServiceRecord) -> Option<String> {
     let there = service.members.iter().filter_map(|(id, member)| Some((member, state.machines.get(id)?)));
+    // A replaced machine may finish its requests until its time for that is over.
+    let drains = |since_ms| since_ms + service.spec.update.drain_ms > state.settings.at_ms;
+    let there = there.filter(|(member, _)| !member.leaving_ms.is_some_and(drains));
     let there: Vec<_> = there.filter(|(_, machine)| machine.desired != Desired::Deleted).collect();
     let placed = there.iter().filter_map(|(_, machine)| machine.placement.map(|placement| placement.since_ms));
     let changed_ms = placed.chain([service.rollout.since_ms]).max().unwrap_or(0);

@@ -6,6 +6,7 @@ pub mod budget;
 pub mod calls;
 pub mod cluster;
 pub mod fragile;
+pub mod greedy;
 pub mod gremlins;
 pub mod history;
 pub mod ledger;

@@ -49,6 +49,7 @@ use crate::scenario::{Expectation, Strike};
 use crate::software::admins::Admins;
 use crate::software::budget::Budget;
 use crate::software::cluster::PORT;
+use crate::software::greedy::{self, Greedy};
 use crate::software::gremlins::Gremlins;
 use crate::software::history::{History, WRITES_IN_CALM_US, is_whole};
 use crate::software::operators::Operators;
@@ -119,6 +120,7 @@ pub struct Nodes {
     history: History,
     operators: Operators,
     budget: Budget,
+    greedy: Greedy,
     /// The running nodes.
     running: Arc<Mutex<BTreeMap<HostId, Arc<Context>>>>,
     roster: Roster,
@@ -145,7 +147,8 @@ impl Nodes {
         let (history, operators) = (History::new(budget.clone()), Operators::new(budget.clone()));
         let (admins, gremlins) = (Admins::new(roster.clone(), budget.clone()), Gremlins::new(roster.clone()));
         let (running, air, vaults) = (Arc::default(), Air::default(), Vaults::default());
-        Nodes { history, operators, budget, running, roster, admins, gremlins, air, vaults, calm_us, upgrades }
+        let greedy = Greedy::default();
+        Nodes { history, operators, budget, greedy, running, roster, admins, gremlins, air, vaults, calm_us, upgrades }
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeMap<HostId, Arc<Context>>> {
@@ -343,6 +346,7 @@ impl Nodes {
                 self.history.work(boot, ledger),
                 self.operators.work(boot, node),
                 projects::work(boot, node, &self.budget),
+                self.greedy.work(boot, node, (&self.budget, &self.roster)),
                 self.admins.work(boot, node),
                 self.gremlins.work(boot, node),
                 self.prove(boot),
@@ -446,6 +450,7 @@ impl Software for Nodes {
             failed.extend(self.operators.verdict(up, &ledger));
             failed.extend(self.operators.settled(&ledger));
             failed.extend(ledger.read(wishes::check));
+            failed.extend(ledger.read(greedy::check));
             let alive: BTreeSet<NodeId> = up.iter().filter_map(|host| self.roster.node(*host)).collect();
             failed.extend(ledger.read(|state| self.vaults.spoilt(state, |node| alive.contains(&node))));
             failed.extend(ledger.read(|state| volumes::apart(state, |node| alive.contains(&node))));

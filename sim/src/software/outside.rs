@@ -11,9 +11,13 @@ const MEDIA: &str = "media";
 /// The feature level that they need.
 const LEVEL: u32 = 4;
 
-/// The order for such a volume, if a tenant has none.
+/// The order for such a volume, if there is none.
 pub fn next(state: &State) -> Option<Command> {
     let name: Name = MEDIA.parse().ok()?;
+    // Tenants come and go. With a folder for each, operators would hardly ever order a copy of a volume.
+    if state.volumes.values().any(|volume| volume.options.outside.is_some() && !volume.deleted) {
+        return None;
+    }
     let mut lacking = state.tenants.keys().filter(|tenant| state.volume_by_name(tenant, &name).is_none());
     let tenant = lacking.next().filter(|_| state.settings.feature_level >= LEVEL)?.clone();
     let outside = Outside::HostPath { node: *state.nodes.keys().next()?, path: "/srv/media".to_owned() };

@@ -28,7 +28,8 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Two services with the same variable, of which one waits for the other.
 fn version(turn: u32) -> ProjectChange {
     let resources = json!({ "reservations": { "cpus": "0.001", "memory": "4m" } });
-    let db = json!({ "image": served::TENANT, "environment": { TURN: turn }, "deploy": { "resources": resources } });
+    let deploy = json!({ "resources": resources, "update_config": { "monitor": "500ms" } });
+    let db = json!({ "image": served::TENANT, "environment": { TURN: turn }, "deploy": deploy });
     let mut web = db.clone();
     web["depends_on"] = json!(["db"]);
     let source = ProjectSource { compose: json!({ "services": { "db": db, "web": web } }), ..Default::default() };
