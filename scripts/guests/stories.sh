@@ -198,3 +198,39 @@ story_systemd() {
 }
 inside() { on 1 "timeout 60 smartnode machine exec systemd -- $*"; }
 journal_says() { inside journalctl --quiet | grep -F "$1"; }
+
+# A guarded tenant takes all that it can get of the kernel that it shares with the machine of another one.
+story_walls() {
+  local greedy="$smartnode --tenant greedy" tenant pid crash='kill "SEGV", $$; sleep 9'
+  on 1 "$smartnode tenant create greedy" > /dev/null
+  for tenant in greedy default; do
+    on 1 "$smartnode --tenant $tenant image from-host perl /usr/bin/perl /bin/sleep" > /dev/null
+    on 1 "$smartnode --tenant $tenant machine create walls --image perl --node n2 --memory 96MiB --wait -- /bin/sleep infinity" > /dev/null
+  done
+  pid="$(pid_of_walls)"
+
+  on 2 "sysctl --quiet --write 'kernel.core_pattern=|/usr/bin/touch /run/handled'"
+  perl_in greedy "$crash" || true
+  on 2 test ! -e /run/handled || fail "a crash of a guarded machine has started the handler of its host"
+  perl_in default "$crash" || true
+  eventually 60 "the same crash of another machine starts it" on 2 test -e /run/handled
+  on 2 "sysctl --quiet --write kernel.core_pattern=core"
+
+  # io_setup, and terminals.
+  [ "$(perl_in greedy '$id = "\0" x 8; syscall(206, 65536, $id); print 0 + $!')" = 38 ] || fail "it gets asynchronous I/O"
+  [ "$(perl_in greedy '$n++ while open($t[$n], "+<", "/dev/ptmx"); print $n')" = 64 ] || fail "it gets all terminals"
+
+  # Datagrams to 20,000 addresses of its network that nobody has, and to as many ports outside.
+  perl_in greedy 'socket(S, 2, 2, 0); open(R, "/proc/net/route"); ($net) = map { /^eth0\s+\w{4}(\w{4})\s+0{8}/ ? hex $1 : () } <R>;
+    for $n (300 .. 20300) { send(S, "x", 64, pack("S n v n x8", 2, 9, $net, $n)); send(S, "x", 64, pack("S n C4 x8", 2, $n, 198, 51, 100, 1)) }'
+  ! on 2 "dmesg | grep -E 'table overflow|table full'" || fail "it has filled a table of the kernel"
+
+  on 1 "$greedy machine create hog --image perl --node n2 --memory 8MiB -- /usr/bin/perl -e 'push @all, q(x) x 1e6 while 1'" > /dev/null
+  eventually 600 "the hog is ended" on 2 "smartnode events | grep 'hog crashed.*out of memory'"
+  on 2 "grep -vx max /sys/fs/cgroup/smartnode-*/memory.max && grep -vx max /sys/fs/cgroup/smartnode-*/pids.max" > /dev/null ||
+    fail "all machines together have no caps"
+  [ "$(pid_of_walls)" = "$pid" ] || fail "the machine of the other tenant was ended"
+  on 1 "$greedy machine delete hog walls --yes --wait; $smartnode machine delete walls --yes" > /dev/null
+}
+perl_in() { on 1 "timeout 300 smartnode --tenant $1 machine exec walls -- /usr/bin/perl -e '$2'"; }
+pid_of_walls() { on 1 "smartnode machine inspect walls --output json | grep '\"pid\"'"; }
