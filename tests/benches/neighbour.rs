@@ -1,0 +1,148 @@
+//! A database beside a tenant that takes, within its rights and with ordinary programs, all that it can get.
+
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use smartnode_tests::machines::{IDLE, pid};
+use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::tenants::{Tenant, words};
+use smartnode_tests::{Cluster, http};
+
+use crate::Voice;
+
+const PORT: u16 = 5_432;
+/// Rounds of a minute, alone and beside the other tenant.
+const ROUNDS: [usize; 2] = [3, 10];
+/// Memory that each node has for itself and its machines: the three share this host.
+const NODE_KIB: u64 = 2 << 20;
+
+/// Machines of the greedy tenant, each with its flags and its script.
+const HOGS: [(&str, &str, &str); 6] = [
+    ("cpu", "", "while :; do :; done"),
+    ("memory", "", "exec perl -e 'push(@all, q(x) x 1e6), select(undef, undef, undef, 0.005) while 1'"),
+    ("disk", "", "exec dd if=/dev/zero of=/all bs=1M"),
+    (
+        "forks",
+        "--stop-timeout 1s",
+        "exec perl -e 'for (1 .. 999) { $child = fork; sleep 999 if defined $child && !$child } sleep 999'",
+    ),
+    ("log", "", "exec yes"),
+    (
+        "mute",
+        "--publish 9000-9007:9000-9007",
+        "exec perl -e 'for (9000 .. 9007) { socket($s[$_], 2, 1, 0); bind($s[$_], pack(q(S n x12), 2, $_)); listen($s[$_], 4096) } sleep 9999'",
+    ),
+];
+
+/// The p99 of a minute of transactions, in milliseconds.
+fn minute(cluster: &Cluster) -> Result<f64> {
+    let logs = tempfile::tempdir()?;
+    let ran = cluster
+        .pgbench(0, PORT)
+        .args(words("--client 4 --rate 100 --time 60 --log"))
+        .current_dir(logs.path())
+        .output()?;
+    ensure!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+    let log = std::fs::read_to_string(std::fs::read_dir(logs.path())?.next().context("a log")??.path())?;
+    let mut took: Vec<u64> = log.lines().filter_map(|line| line.split(' ').nth(2)?.parse().ok()).collect();
+    took.sort_unstable();
+    Ok(*took.get(took.len() * 99 / 100).context("transactions")? as f64 / 1_000.0)
+}
+
+/// Asks for more and more, and for what is the other tenant's, until `is_over`.
+fn take_all(cluster: &Cluster, greedy: &Tenant<'_>, is_over: &AtomicBool) -> Result<()> {
+    let head = format!("GET /v1/events HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\n\r\n", greedy.token);
+    let _streams: Vec<_> = (0..200).map(|_| http::open(&cluster.lab.host(0).admin_socket(), &head)).collect();
+    let door = |at: u16| SocketAddr::new(cluster.lab.host(0).address, 9_000 + at % 8);
+    let connect =
+        || (0..800).filter_map(|at| TcpStream::connect_timeout(&door(at), Duration::from_millis(50)).ok()).collect();
+    let _connections: Vec<_> = cluster.in_network(None, connect);
+    for number in (0..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+        let fill = "x".repeat(30_000);
+        greedy
+            .script(&format!("service create s{number} --image base --network none --replicas 0 -e FILL={fill}"), IDLE);
+        for line in [
+            "domain add db.example.org",
+            "secret inspect word",
+            "image pull 10.77.0.1:5432/db",
+            "--tenant default exec db -- ls",
+        ] {
+            ensure!(greedy.cli(line).code != 0, "it may: {line}");
+        }
+        for flags in ["--publish 80:80", "--publish 5432:80", "--domain db.example.org=80"] {
+            ensure!(greedy.start("thief", flags, IDLE).code != 0, "it may: {flags}");
+        }
+    }
+    Ok(())
+}
+
+/// Three nodes, of which the first is a front door.
+fn small_nodes() -> Result<Cluster> {
+    let mut cluster = Cluster::hosts(3, "bgreed");
+    let all_kib: u64 =
+        std::fs::read_to_string("/proc/meminfo")?.split_whitespace().nth(1).context("memory")?.parse()?;
+    std::fs::write(
+        cluster.path("smartnode.toml"),
+        format!("front_door = true\nkeep_memory = \"{}KiB\"\n", all_kib.saturating_sub(NODE_KIB)),
+    )?;
+    cluster.form();
+    for daemon in (0..3).filter_map(|at| cluster.lab.daemon_pid(at)) {
+        cluster.run_on(0, "prlimit", &["--pid", &daemon.to_string(), "--nproc=1200:"]).ok();
+    }
+    Ok(cluster)
+}
+
+/// The whole story.
+pub fn story(voice: &Voice) -> Result<Vec<Row>> {
+    let what =
+        "p99 of a database's transactions beside a tenant that takes all it can get, in that of the database alone";
+    let mut row = Row::new("neighbour", what, "x", &[Aim::at_most(Statistic::Median, 1.5)]);
+    let cluster = &small_nodes()?;
+    cluster.pack_postgres(0);
+    cluster.cli(0, &words("domain add example.org")).ok();
+    let flags = "--node n1 --cpu 1 --memory 512MiB --volume data:/data --domain db.example.org=5432 --secret word=/proc/sys/kernel/ostype";
+    cluster.create_postgres(0, "db", PORT, &words(flags));
+    cluster.fill_postgres(0, PORT, 5);
+    let (before, greedy) = (
+        cluster.inspect(0, "db"),
+        Tenant::create(cluster, "greedy", "--ports 1-5000,9000-9007 --limit machine-disk=256MiB"),
+    );
+    let mut alone = (0..ROUNDS[0]).map(|_| minute(cluster)).collect::<Result<Vec<_>>>()?;
+    alone.sort_by(f64::total_cmp);
+    for (name, flags, script) in HOGS {
+        greedy
+            .script(
+                &format!("service create {name} --image base --network none --replicas 3 --cpu 0.01 {flags}"),
+                script,
+            )
+            .ok();
+    }
+    let is_over = AtomicBool::new(false);
+    let beside = std::thread::scope(|scope| {
+        let taking = scope.spawn(|| take_all(cluster, &greedy, &is_over));
+        let round = |number| {
+            let drain = (number == ROUNDS[1] / 2)
+                .then(|| cluster.lab.client(0, &words("node drain n3 --wait --timeout 4m")).output());
+            ensure!(drain.transpose()?.is_none_or(|drain| drain.status.success()), "the operator cannot drain a node");
+            minute(cluster).inspect(|p99| voice.say(&format!("{p99:.1} ms, alone {alone:.1?} ms")))
+        };
+        let rounds = (0..ROUNDS[1]).map(round).collect::<Result<Vec<_>>>();
+        is_over.store(true, Ordering::Relaxed);
+        taking.join().ok().context("the other tenant's client")?.and(rounds)
+    })?;
+    ensure!(cluster.inspect(0, "db").as_ref().and_then(pid) == before.as_ref().and_then(pid), "the database was ended");
+    ensure!(
+        cluster.exec(0, "db", &["/bin/sh", "-c", "read word < /run/secrets/word; echo $word"]).stdout == "Linux\n",
+        "its secret is gone"
+    );
+    ensure!(cluster.cli(0, &words("door list -o name")).stdout.contains("db.example.org"), "its domain is gone");
+    row.ours = beside.iter().map(|p99| p99 / alone[ROUNDS[0] / 2]).collect();
+    row.note(format!(
+        "100 transactions a second, alone with a p99 of {:.1} ms. Three nodes and both tenants' clients share this host; one node is drained. The \
+         database keeps its process, its domain and its secret",
+        alone[ROUNDS[0] / 2]
+    ));
+    Ok(vec![row])
+}
