@@ -7,6 +7,7 @@
 
 mod access;
 mod deployments;
+mod history;
 mod images;
 mod kept;
 mod networks;
@@ -31,6 +32,7 @@ use super::types::{
 
 pub use access::*;
 pub use deployments::*;
+pub use history::*;
 pub use images::*;
 pub use kept::*;
 pub use networks::*;
@@ -90,9 +92,14 @@ pub trait StreamBackend: Send + Sync {
     async fn copy(&self, read: &Read, tenant: &Name, name: &Name, query: CopyQuery) -> Result<Duplex>;
     /// Connects to a TCP port inside it.
     async fn connect(&self, read: &Read, tenant: &Name, name: &Name, port: u16) -> Result<Duplex>;
-    /// Events after `since` (all that are kept, without it), then new ones as they come when `follow`.
-    /// `expired-cursor` when those after `since` are no longer kept.
-    async fn events(&self, since: Option<String>, follow: bool) -> Result<BoxStream<'static, Result<EventView>>>;
+    /// Events after `since`, then new ones as they come when `follow`. Without `since` they begin `recent` entries before the
+    /// end of the audit and of this node's own events. `expired-cursor` when those after `since` are no longer kept.
+    async fn events(
+        &self,
+        since: Option<String>,
+        recent: usize,
+        follow: bool,
+    ) -> Result<BoxStream<'static, Result<EventView>>>;
 }
 
 /// Long work, which clients follow as operations, as the admin port uses it.
@@ -263,6 +270,7 @@ pub trait Backend:
     + DeploymentBackend
     + DiskBackend
     + DoorBackend
+    + HistoryBackend
     + ImageBackend
     + KeptBackend
     + MachineBackend

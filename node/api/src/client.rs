@@ -26,6 +26,7 @@ use thiserror::Error;
 use tokio::net::{TcpStream, UnixStream};
 
 use self::trust::Tls;
+use super::backend::Duplex;
 use super::extract::IDEMPOTENCY_KEY;
 use super::failure::Failure;
 use super::handlers::streams::UPGRADE_PROTOCOL;
@@ -179,6 +180,22 @@ impl Client {
     /// The address of the node.
     pub fn address(&self) -> &Address {
         &self.address
+    }
+
+    /// Whether the node proves itself by the cluster's own CA, whose kind of key browsers do not accept.
+    pub fn trusts_cluster(&self) -> bool {
+        matches!(self.tls, Some(Tls::Cluster(_)))
+    }
+
+    /// Opens a connection to a node that speaks TLS, for bytes of the caller's own. No token is sent on it.
+    ///
+    /// # Errors
+    /// When no trusted node answers in time.
+    pub async fn tunnel(&self) -> std::io::Result<Duplex> {
+        let (Address::Tls(authority), Some(tls)) = (&self.address, &self.tls) else {
+            return Err(std::io::Error::other("this address has no TLS"));
+        };
+        Ok(Box::new(tokio::time::timeout(CLIENT_CONNECT_TIMEOUT, tls.connect(authority)).await??))
     }
 
     /// Asks for JSON.

@@ -171,10 +171,11 @@ fn parameter_rule(path: &str, name: &str) -> Value {
         "copies" => json!({ "maximum": VOLUME_COPIES_MAX }),
         "size_bytes" => json!({ "minimum": 16 << 20, "maximum": 15u64 << 40, "multipleOf": 1 << 20 }),
         "platform" => json!({ "pattern": "^(linux/)?[^/]+(/[^/]+)?$" }),
-        "wait_tolerance" => json!({ "maximum": u32::MAX }),
+        "rows" | "columns" => json!({ "maximum": u16::MAX }),
+        "wait_tolerance" | "recent" => json!({ "maximum": u32::MAX }),
         "image" | "reference" => json!({ "maxLength": REFERENCE_BYTES_MAX }),
         "timeout_ms" | "tail" => json!({ "maximum": u64::MAX }),
-        "since" | "until" if path.ends_with("/logs") => {
+        "since" | "until" if path.ends_with("/logs") || path.ends_with("/history") => {
             // A number is seconds since 1970.
             json!({ "pattern": "^([0-9]{1,12}([.][0-9]{1,9})?|([0-9]{1,6}(ms|s|m|h|d)){1,4})$" })
         }

@@ -3,6 +3,7 @@
 
 pub mod access;
 mod deployments;
+mod history;
 pub mod images;
 mod kept;
 mod secrets;
@@ -58,6 +59,7 @@ pub struct State {
     pub operation: Option<OperationView>,
     pub access: access::Access,
     pub stopped: bool,
+    pub is_worker: bool,
     pub writes: Vec<Write>,
     pub reads: Vec<Read>,
     /// The next call that looks at this fails with it.
@@ -258,7 +260,8 @@ fn event(at: u64) -> EventView {
 #[async_trait]
 impl Backend for Fake {
     fn root(&self) -> Caller {
-        Caller::new("root@n1", Rights::Operator)
+        let is_worker = self.state.lock().unwrap().is_worker;
+        Caller::new("root@n1", if is_worker { Rights::Node(NodeId([0x11; 32])) } else { Rights::Operator })
     }
     async fn authenticate(&self, token: &str, from: Option<IpAddr>) -> Result<Caller> {
         access::caller_of(token, from)
@@ -517,7 +520,7 @@ impl StreamBackend for Fake {
         });
         Ok(Box::new(near))
     }
-    async fn events(&self, since: Option<String>, _: bool) -> Result<BoxStream<'static, Result<EventView>>> {
+    async fn events(&self, since: Option<String>, _: usize, _: bool) -> Result<BoxStream<'static, Result<EventView>>> {
         let since = since.map_or(FIRST_EVENT, |cursor| cursor.parse().unwrap_or(0));
         if since < FIRST_EVENT {
             return Err(Failure::new("expired-cursor", "events before 5 are no longer kept").hint("begin without one"));
@@ -734,6 +737,7 @@ impl Served {
             socket: Some(directory.path().join("admin.sock")),
             listen: Some("127.0.0.1:0".parse().unwrap()),
             names: vec!["n1.example".into()],
+            pages: Some(|path, _| (path == "/page").then(|| axum::response::Response::new("a page".into()))),
             ..PortConfig::default()
         };
         let port = AdminPort::start(config, fake.clone()).await.unwrap();

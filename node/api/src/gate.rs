@@ -1,5 +1,5 @@
-//! Checks before every handler: the request is meant for this port (Host, Origin), its caller is known (token or peer
-//! uid), and its body is small and quick enough. Only then does it reach the router.
+//! Checks before every handler: the request is meant for this port (Host, Origin), its caller is known (token, session or
+//! peer uid), and its body is small and quick enough. Only then does it reach the router.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,18 +23,23 @@ use tokio::time::Instant;
 use tower::ServiceExt;
 
 use super::attempts::WrongTokens;
-use super::backend::{Backend, Caller, Party, Rights};
+use super::backend::{Backend, Caller, Party, Rights, SessionId};
 use super::extract::too_large;
 use super::failure::{Class, Failure};
+use super::handlers::sessions::not_on_workers;
 use super::metrics::HttpMetrics;
 use super::redact::Redaction;
 use super::respond::PROBLEM_JSON;
+use super::sessions::{self, CODE, Credential, SESSION, Sessions};
 use crate::limits::*;
 
 /// Paths that need no token.
 pub const OPEN: [&str; 2] = ["/healthz", "/readyz"];
 /// The path of the API's description, which is the same for everybody.
 pub const DOCUMENT: &str = "/v1/openapi.json";
+
+/// Answers a request for a file of the console by its path and its headers; none for other paths.
+pub type Pages = fn(&str, &HeaderMap) -> Option<Response<Body>>;
 
 /// Kinds of requests, which differ in their time-outs and in the size of their bodies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,6 +128,10 @@ pub struct Gate {
     pub names: Vec<String>,
     /// The certificate that clients see who ask for a host by name. Its names are the port's, too.
     pub given: Option<Arc<GivenCertificate>>,
+    /// The files of the console.
+    pub pages: Option<Pages>,
+    /// Sessions of browsers.
+    pub sessions: Arc<Sessions>,
     /// Counters.
     pub metrics: Arc<HttpMetrics>,
     /// Requests under way by the token that they have shown.
@@ -184,25 +193,35 @@ impl Gate {
             if !self.is_our_name(door, authority) {
                 return Err(fabric::rpc::Refusal::new("denied", format!("pages of {origin} may not use this port"))
                     .field("Origin", origin)
-                    .hint("open the page from this port itself")
+                    .hint("open the page from this port itself, or add its name to admin_names in smartnode.toml")
                     .into());
             }
         }
         Ok(())
     }
 
-    async fn who(&self, door: Door, headers: &HeaderMap) -> Result<Caller, Failure> {
+    /// What a request shows, and the session by which it does.
+    fn shown(&self, door: Door, request: &Request<Incoming>) -> Result<(Credential, Option<SessionId>), Failure> {
         const HOW: &str = "send Authorization: Bearer TOKEN (the command line: --token-file FILE), \
                            or use the unix socket as root";
+        let headers = request.headers();
         if let Some(value) = headers.get(AUTHORIZATION) {
             let token = value.to_str().ok().and_then(|text| text.strip_prefix("Bearer ")).map(str::trim);
             let token = token.filter(|token| !token.is_empty());
             let token = token.ok_or_else(|| Failure::new("unauthenticated", "this is no bearer token").hint(HOW))?;
-            let known = self.backend.authenticate(token, door.client()).await;
-            return known.map_err(|failure| self.count_wrong(door, failure));
+            if !token.starts_with(CODE) || (request.method(), request.uri().path()) != (&Method::POST, SESSION) {
+                return Ok((Credential::Token(token.to_owned()), None));
+            }
+            let void =
+                || Failure::new("unauthenticated", "this code was used, or its time is over").hint("smartnode ui");
+            return Ok((self.sessions.redeem(token).ok_or_else(|| self.count_wrong(door, void()))?, None));
+        }
+        if let Some(key) = sessions::key_in(headers) {
+            let over = || Failure::new("unauthenticated", "this session is over").hint("log in again");
+            return self.sessions.find(key, headers).map(|(id, credential)| (credential, Some(id))).ok_or_else(over);
         }
         match door {
-            Door::Unix { uid: 0 } => Ok(self.backend.root()),
+            Door::Unix { uid: 0 } => Ok((Credential::Root, None)),
             Door::Unix { uid } => {
                 Err(Failure::new("unauthenticated", format!("user {uid} needs a token here")).hint(HOW))
             }
@@ -210,6 +229,26 @@ impl Gate {
                 Err(Failure::new("unauthenticated", "the TCP port always needs a token").hint(HOW))
             }
         }
+    }
+
+    async fn who(&self, door: Door, request: &mut Request<Incoming>) -> Result<Caller, Failure> {
+        let (credential, session) = self.shown(door, request)?;
+        let caller = match &credential {
+            Credential::Root => self.backend.root(),
+            Credential::Token(token) => {
+                let known = self.backend.authenticate(token, door.client()).await;
+                known.map_err(|failure| if session.is_some() { failure } else { self.count_wrong(door, failure) })?
+            }
+        };
+        request.extensions_mut().insert(credential);
+        Ok(Caller { session, ..caller })
+    }
+
+    /// A file of the console, which needs no token.
+    fn page(&self, request: &Request<Incoming>) -> Option<Result<Response<Body>, Failure>> {
+        let pages = self.pages.filter(|_| matches!(*request.method(), Method::GET | Method::HEAD))?;
+        let page = pages(request.uri().path(), request.headers())?;
+        Some(if self.backend.root().rights == Rights::Operator { Ok(page) } else { Err(not_on_workers()) })
     }
 
     /// Counts a wrong token, and tells a host that sends many of them to wait.
@@ -248,11 +287,14 @@ impl Gate {
         place.map_err(|_| Failure::new("busy", "too many requests with files are under way").hint("ask again"))
     }
 
-    async fn answer(&self, door: Door, request: Request<Incoming>) -> Result<Response<Body>, Failure> {
+    async fn answer(&self, door: Door, mut request: Request<Incoming>) -> Result<Response<Body>, Failure> {
         self.meant_for_us(door, request.headers())?;
         without_token(request.uri())?;
+        if let Some(page) = self.page(&request) {
+            return page;
+        }
         let open = OPEN.contains(&request.uri().path());
-        let caller = if open { None } else { Some(self.who(door, request.headers()).await?) };
+        let caller = if open { None } else { Some(self.who(door, &mut request).await?) };
         let token = caller.as_ref().and_then(|caller| caller.token);
         let _share = token.map(|token| self.requests.take(&token).ok_or_else(too_many)).transpose()?;
         let _turn = self.turn(caller.as_ref()).await?;
@@ -288,7 +330,11 @@ impl Gate {
 
     /// Serves one request.
     pub async fn serve(&self, door: Door, request: Request<Incoming>) -> Response<Body> {
-        let response = self.answer(door, request).await.unwrap_or_else(IntoResponse::into_response);
+        let mut response = self.answer(door, request).await.unwrap_or_else(IntoResponse::into_response);
+        if response.body().size_hint().exact().is_none() {
+            // Otherwise nginx holds events and lines of logs back.
+            response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+        }
         self.metrics.answered(response.status().as_u16());
         response
     }

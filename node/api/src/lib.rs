@@ -24,10 +24,12 @@ mod redact;
 mod respond;
 mod rights;
 mod router;
+mod sessions;
 pub mod types;
 mod waiting;
 
 pub use extract::IDEMPOTENCY_KEY;
+pub use gate::Pages;
 pub use handlers::streams::UPGRADE_PROTOCOL;
 pub use port::{AdminPort, PortConfig, PortError};
 pub use redact::{HIDDEN, LAST_LINES};

@@ -40,8 +40,8 @@ pub const API_WAIT_LOOK: Duration = Duration::from_millis(100);
 pub const API_ROOT_CONNECTIONS_MAX: usize = 1_024;
 /// Connections of all others at the unix socket.
 pub const API_USER_CONNECTIONS_MAX: usize = 128;
-/// Connections at the TCP port.
-pub const API_TCP_CONNECTIONS_MAX: usize = 1_024;
+/// Connections at the TCP port. An open page of the console has two.
+pub const API_TCP_CONNECTIONS_MAX: usize = 4_096;
 /// TLS handshakes under way at the TCP port.
 pub const API_HANDSHAKES_MAX: usize = 256;
 /// A TLS handshake is done within this time.
@@ -50,6 +50,14 @@ pub const API_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 pub const API_STREAMS_MAX: usize = 512;
 /// Those of them that all API tokens may have together. A single one gets half of what is free.
 pub const API_STREAMS_OF_TOKENS_MAX: usize = 256;
+/// Event streams of sessions, which are counted apart: each open page has one. A tenant or a token gets half of what is free.
+pub const API_PAGES_MAX: usize = 2_048;
+/// Sessions of browsers at one node, and codes that begin one.
+pub const SESSIONS_MAX: usize = 4_096;
+/// A session ends after this time.
+pub const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
+/// A code that was not used is void after this time.
+pub const SESSION_CODE_TTL: Duration = Duration::from_secs(300);
 /// Time between two checks whether the token of an open stream is still valid.
 pub const API_TOKEN_LOOK: Duration = Duration::from_secs(1);
 /// Requests of all API tokens at once.

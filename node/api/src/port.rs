@@ -30,7 +30,7 @@ use tokio_util::task::TaskTracker;
 use super::attempts::{WrongTokens, whose};
 use super::backend::Backend;
 use super::failure::Failure;
-use super::gate::{Door, Gate};
+use super::gate::{Door, Gate, Pages};
 use super::handlers::{Remote, Shared};
 use super::metrics::HttpMetrics;
 use super::router::router;
@@ -50,6 +50,8 @@ pub struct PortConfig {
     pub given: Option<Arc<GivenCertificate>>,
     /// Further names that the Host header may have. The first one is shown to people who are to use the port.
     pub names: Vec<String>,
+    /// The files of the console.
+    pub pages: Option<Pages>,
 }
 
 /// Why the admin port cannot listen.
@@ -115,7 +117,10 @@ impl AdminPort {
         let remote = remote.map(|bound| Remote { name: config.names.first().cloned(), port: bound.port() });
         let mut shared = Shared::new(backend.clone(), metrics.clone());
         shared.remote = remote;
+        shared.address = bound.map(|bound| format!("{}://{bound}", if tls.is_some() { "https" } else { "http" }));
         let gate = Arc::new(Gate {
+            pages: config.pages,
+            sessions: shared.sessions.clone(),
             router: router(shared),
             backend,
             names: config.names,

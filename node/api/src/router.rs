@@ -20,8 +20,8 @@ use super::extract::Routes;
 use super::failure::{Class, Failure};
 use super::gate::DOCUMENT;
 use super::handlers::{
-    Shared, access, apps, backup, chunks, cluster, disks, doors, images, kept, kv, machines, networks, nodes, projects,
-    secrets, service, streams, tenants, volumes, walls,
+    Shared, access, apps, backup, chunks, cluster, disks, doors, history, images, kept, kv, machines, networks, nodes,
+    projects, secrets, service, sessions, streams, tenants, terminals, volumes, walls,
 };
 
 fn table() -> OpenApiRouter<Shared> {
@@ -29,6 +29,7 @@ fn table() -> OpenApiRouter<Shared> {
         .merge(of_volumes())
         .merge(of_access())
         .merge(of_deployments())
+        .merge(of_console())
         .routes(routes!(cluster::healthz))
         .routes(routes!(cluster::readyz))
         .routes(routes!(cluster::metrics_text))
@@ -83,8 +84,8 @@ fn table() -> OpenApiRouter<Shared> {
         .routes(routes!(doors::list_certificates))
         .routes(routes!(doors::give_certificate, doors::delete_certificate))
         .routes(routes!(streams::logs))
-        .routes(routes!(streams::exec))
-        .routes(routes!(streams::console))
+        .routes(routes!(streams::exec, terminals::exec_by_websocket))
+        .routes(routes!(streams::console, terminals::console_by_websocket))
         .routes(routes!(streams::copy))
         .routes(routes!(streams::forward))
         .routes(routes!(streams::events))
@@ -128,6 +129,18 @@ fn of_deployments() -> OpenApiRouter<Shared> {
         .routes(routes!(chunks::missing))
         .routes(routes!(chunks::put))
         .routes(routes!(chunks::import))
+}
+
+fn of_console() -> OpenApiRouter<Shared> {
+    OpenApiRouter::new()
+        .routes(routes!(sessions::begin, sessions::end))
+        .routes(routes!(sessions::make_code))
+        .routes(routes!(streams::service_logs))
+        .routes(routes!(history::of_cluster))
+        .routes(routes!(history::of_node))
+        .routes(routes!(history::of_tenant))
+        .routes(routes!(history::of_service))
+        .routes(routes!(history::of_machine))
 }
 
 fn of_access() -> OpenApiRouter<Shared> {

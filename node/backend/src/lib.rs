@@ -17,6 +17,7 @@ mod doors;
 mod flows;
 pub mod guests;
 mod happenings;
+pub mod history;
 mod images;
 mod kept;
 mod later;

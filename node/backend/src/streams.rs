@@ -120,7 +120,12 @@ impl StreamBackend for NodeBackend {
         Ok(Box::new(opened.map_err(|error| named(error, &record))?))
     }
 
-    async fn events(&self, since: Option<String>, follow: bool) -> Result<BoxStream<'static, Result<EventView>>> {
+    async fn events(
+        &self,
+        since: Option<String>,
+        recent: usize,
+        follow: bool,
+    ) -> Result<BoxStream<'static, Result<EventView>>> {
         let (cluster, ring) = (self.cluster.clone(), self.cluster.events.clone());
         let asked = since
             .map(|text| text.parse::<Cursor>().map_err(|error| Failure::invalid("since", &text, error.to_string())));
@@ -132,8 +137,14 @@ impl StreamBackend for NodeBackend {
         }
         let cursor = asked.map_or_else(
             || {
-                let (epoch, index) = cluster.ledger.read(|state| (state.settings.epoch, state.audit_oldest()));
-                Cursor { epoch, index, local: Some(ring.oldest()) }
+                let (epoch, index) = cluster.ledger.read(|state| {
+                    let before =
+                        state.audit.len().saturating_sub(recent).checked_sub(1).map(|at| state.audit[at].index);
+                    (state.settings.epoch, before.unwrap_or_else(|| state.audit_oldest()))
+                });
+                let (oldest, latest) = (ring.oldest(), ring.latest());
+                let sequence = latest.sequence.saturating_sub(recent as u64).max(oldest.sequence);
+                Cursor { epoch, index, local: Some(EventId { sequence, ..oldest }) }
             },
             // The local events of another daemon are not known here: local events begin with the next one of this daemon.
             |asked| Cursor {

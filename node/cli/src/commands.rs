@@ -32,6 +32,8 @@ use super::streams::EventsArgs;
 use super::tenant::TenantCommand;
 use super::terminal::ExecArgs;
 use super::token::TokenCommand;
+use super::top::TopArgs;
+use super::ui::UiArgs;
 use super::unit::UnitCommand;
 use super::volume::{SnapshotCommand, VolumeCommand};
 
@@ -80,6 +82,10 @@ pub enum Command {
     Leave(LeaveArgs),
     /// Show the state of the cluster, which nodes may fail, and what is not well
     Status(StatusArgs),
+    /// Open the console in a browser, logged in with your rights
+    Ui(UiArgs),
+    /// Watch the cluster in the terminal; with names, what these machines use
+    Top(TopArgs),
     /// Manage nodes, which are the hosts of the cluster
     #[command(subcommand)]
     Node(NodeCommand),

@@ -80,6 +80,7 @@ pub fn can_rehearse(command: &Command) -> Result<(), CliError> {
         },
         Command::Manual { .. } => "manual",
         Command::Context(_) => "context",
+        Command::Ui(_) => "ui",
         Command::Machine(MachineCommand::Exec(_)) => "machine exec",
         Command::Machine(MachineCommand::Console(_)) => "machine console",
         Command::Machine(MachineCommand::Cp(_)) => "machine cp",
@@ -139,6 +140,8 @@ pub async fn client(mut session: Session, command: Command) -> Result<u8, CliErr
     let session = &mut session;
     match command {
         Command::Status(status) => cluster::status(session, status).await,
+        Command::Ui(args) => super::ui::run(session, args).await,
+        Command::Top(args) => super::overview::run(session, args).await,
         Command::Stop(stop) => cluster::stop(session, stop).await,
         Command::Leave(leave) => cluster::leave(session, leave).await,
         Command::Token(token) => token::run(session, token).await,

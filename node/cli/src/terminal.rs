@@ -143,13 +143,13 @@ pub fn silent() -> CliError {
 }
 
 /// The terminal in raw mode, in which it passes on all keys. Dropping this restores its settings.
-struct Raw {
+pub struct Raw {
     before: Termios,
 }
 
 impl Raw {
     /// Switches to raw mode. Returns none if standard input is not a terminal.
-    fn begin() -> Option<Self> {
+    pub fn begin() -> Option<Self> {
         let stdin = io::stdin();
         let before = tcgetattr(&stdin).ok().filter(|_| stdin.is_terminal())?;
         let mut raw = before.clone();

@@ -41,10 +41,20 @@ pub struct TopArgs {
     list: ListArgs,
     /// Time between two looks
     #[arg(long, value_name = "DURATION", value_parser = units::duration, default_value = "2s")]
-    every: Duration,
+    pub every: Duration,
     /// Look once and end
     #[arg(long, visible_alias = "no-stream")]
     once: bool,
+    /// Show what was used in this time until now, a week at most; without names, by all machines of the tenant
+    #[arg(long, value_name = "DURATION", value_parser = units::duration, conflicts_with = "labels")]
+    since: Option<Duration>,
+}
+
+impl TopArgs {
+    /// Whether neither machines nor a kind of measurement are named.
+    pub fn is_bare(&self) -> bool {
+        self.names.is_empty() && self.list.labels.is_empty() && !self.once && self.since.is_none()
+    }
 }
 
 /// The present use of a machine.
@@ -104,6 +114,9 @@ fn uses(machines: &[Machine], before: &BTreeMap<String, u64>, since: Duration) -
 
 /// `machine top`. Runs until it is interrupted, or until the reader closes the pipe.
 pub async fn run(session: &mut Session, args: TopArgs) -> Result<(), CliError> {
+    if let Some(since) = args.since {
+        return super::history::run(session, &args.names, since).await;
+    }
     let (path, query) = (session.tenant_path("machines"), list_query(&args.list));
     let refreshes = !args.once && session.global.output == Output::Table && std::io::stdout().is_terminal();
     let (mut before, mut looked, mut first) = (BTreeMap::new(), Instant::now(), true);

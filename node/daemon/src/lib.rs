@@ -293,6 +293,7 @@ impl Node {
         tasks.spawn(kv::run(traffic.clone()));
         tasks.spawn(guests::run(backend.clone()));
         tasks.spawn(orders::tend(backend.clone()));
+        tasks.spawn(smartnode_backend::history::sample(backend.clone()));
         tasks.spawn(chunks::sweep(backend.clone()));
         tasks.spawn(smartnode_backend::audit::keep(backend.clone()));
         tasks.spawn(smartnode_backend::domains::watch(backend.clone()));

@@ -71,6 +71,7 @@ fn feed_all(body: &[u8]) {
     feed!(CarryAskV1, CarriedV1, HomesAskV1, KeptAnswerV1, RemoveKeptAskV1);
     feed!(CopyAskV1, VolumesAskV1, VolumesAnswerV1, HoldersAskV1, HoldersAnswerV1);
     feed!(smartnode_machines::volumes::sizes::SizeAskV1, smartnode_machines::volumes::sizes::SizeAnswerV1);
+    feed!(smartnode_backend::history::HistoryAskV1, smartnode_backend::history::HistoryAnswerV1);
     feed!(FolderAskV1, FolderAnswerV1);
     feed!(smartnode_traffic::publish::taken::TakenAskV1, smartnode_traffic::publish::taken::TakenAnswerV1);
     feed!(VolumesAskV2, VolumesAnswerV2, HoldersAskV2, WantingAskV1);

@@ -13,7 +13,7 @@ use fabric::transport::{Handlers, StreamRouter, Transport};
 use netvirt::plane::{Paths, Plane};
 use raft_store::ledger::{Ledger, Registration, Surroundings};
 use raft_store::limits::feature_level_of;
-use smartnode_backend::{NodeBackend, chunks, guests};
+use smartnode_backend::{NodeBackend, chunks, guests, history};
 use smartnode_machines::context::Context;
 use smartnode_machines::{cleanup, disks, images, moving, operations, secrets, serving, sessions, volumes};
 use smartnode_member::asks::*;
@@ -153,6 +153,7 @@ pub fn handlers(starts: &ServerParts, plane: &Plane) -> (Handlers, Registration,
     kv::register(&mut router, traffic);
     secrets::register(&mut router, machines);
     chunks::register(&mut router, backend);
+    history::register(&mut router, backend);
     let here = machines.clone();
     router.on(STATUS, move |peer, body| serving::status(here.clone(), peer, body));
     let here = machines.clone();

@@ -17,6 +17,7 @@ use smartnode_storage::volumes::Volumes;
 use tokio::sync::watch;
 
 use crate::engine::Engine;
+use crate::history::History;
 use crate::readings::Readings;
 use crate::reconcile::backoff::Retries;
 use crate::volumes::copying::Copying;
@@ -65,6 +66,8 @@ pub struct Hosting {
     pub ailing: watch::Sender<Ailing>,
     /// Readings of the metrics by which services scale.
     pub readings: Readings,
+    /// What machines have used.
+    pub history: History,
 }
 
 impl Hosting {
@@ -92,6 +95,7 @@ impl Hosting {
             opening: watch::Sender::default(),
             ailing: watch::Sender::default(),
             readings: Readings::default(),
+            history: History::default(),
         }
     }
 

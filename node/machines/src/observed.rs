@@ -103,6 +103,7 @@ pub async fn statuses(
     for machine in machines {
         if let Ok(mut status) = hosting.runtime.status(*machine).await {
             explainer.explain(&mut status);
+            status.details.cpu_millis = hosting.history.cpu_millis(*machine).filter(|_| status.pid.is_some());
             status.details.metric = readings.remove(machine);
             if asked.leaving.contains(machine) {
                 status.details.in_use = hosting.runtime.is_in_use(*machine).await;

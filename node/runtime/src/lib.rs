@@ -130,6 +130,19 @@ impl Observed {
     }
 }
 
+/// What a machine has used. All but its memory are counters, which begin anew when it does.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Meters {
+    /// CPU time, microseconds.
+    pub cpu_micros: u64,
+    /// Memory now.
+    pub memory_bytes: u64,
+    /// Read from disks and written to them.
+    pub disk_bytes: u64,
+    /// Received and sent.
+    pub network_bytes: u64,
+}
+
 /// A moment by two clocks, Unix time. Either may be wrong by years, and be set right at any time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Moment {
@@ -482,6 +495,11 @@ pub trait Runtime: Send + Sync + Debug {
     /// # Errors
     /// [`RuntimeError::NotFound`].
     async fn status(&self, id: MachineId) -> Result<MachineStatus, RuntimeError>;
+
+    /// The meters of all machines that are up.
+    async fn meters(&self) -> Vec<(MachineId, Meters)> {
+        Vec::new()
+    }
 
     /// Its last runs that are over, the newest one last.
     async fn past_runs(&self, _: MachineId) -> Vec<PastRun> {

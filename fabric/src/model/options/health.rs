@@ -188,6 +188,9 @@ pub struct StatusDetails {
     /// unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub in_use: Option<bool>,
+    /// Thousandths of a core that it has used between the last two samples of its node's history.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu_millis: Option<u64>,
 }
 
 #[cfg(test)]

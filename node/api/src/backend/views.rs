@@ -41,13 +41,19 @@ pub struct Caller {
     pub token: Option<TokenId>,
     /// The address from which it has shown that token.
     pub from: Option<std::net::IpAddr>,
+    /// The session of its browser.
+    pub session: Option<SessionId>,
 }
+
+/// Names a session of a browser: the hash of its secrets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SessionId(pub(crate) [u8; 32]);
 
 impl Caller {
     /// A caller who may do everything with what its rights are for.
     pub fn new(subject: impl Into<String>, rights: Rights) -> Self {
         let role = if matches!(rights, Rights::Tenant(_)) { AccessRole::Member } else { AccessRole::Operator };
-        Caller { subject: subject.into(), rights, role, services: Vec::new(), token: None, from: None }
+        Caller { subject: subject.into(), rights, role, services: Vec::new(), token: None, from: None, session: None }
     }
 }
 

@@ -7,6 +7,7 @@ pub mod chunks;
 pub mod cluster;
 pub mod disks;
 pub mod doors;
+pub mod history;
 pub mod images;
 pub mod kept;
 pub mod kv;
@@ -16,8 +17,10 @@ pub mod nodes;
 pub mod projects;
 pub mod secrets;
 pub mod service;
+pub mod sessions;
 pub mod streams;
 pub mod tenants;
+pub mod terminals;
 mod update;
 pub mod volumes;
 pub mod walls;
@@ -34,7 +37,8 @@ use super::backend::{Backend, Caller, Read, Result, Rights};
 use super::failure::Failure;
 use super::metrics::HttpMetrics;
 use super::rights;
-use crate::limits::{API_STREAMS_MAX, API_STREAMS_OF_TOKENS_MAX, API_TOKEN_LOOK};
+use crate::limits::{API_PAGES_MAX, API_STREAMS_MAX, API_STREAMS_OF_TOKENS_MAX, API_TOKEN_LOOK};
+use crate::sessions::Sessions;
 use crate::types::parse_name;
 
 /// A tenant and the name of something below it, as they stand in a path.
@@ -46,7 +50,7 @@ const RIGHTS_ENDED: &str = "the token of this request is over, or has another ro
 /// A place for a long-lived stream.
 struct StreamPlace {
     /// Frees the place when it is dropped.
-    permit: (OwnedSemaphorePermit, Option<Share<String>>),
+    permit: (Option<OwnedSemaphorePermit>, Option<Share<String>>),
     /// Completes when the caller loses the rights with which it has opened the stream.
     ended: BoxFuture<()>,
 }
@@ -81,6 +85,12 @@ pub struct Shared {
     pub metrics: Arc<HttpMetrics>,
     /// None for a port that serves its own host alone.
     pub remote: Option<Remote>,
+    /// The URL of the TCP port, if there is one.
+    pub address: Option<String>,
+    /// Sessions of browsers.
+    pub sessions: Arc<Sessions>,
+    /// Their event streams.
+    pages: Arc<Shares<String>>,
     streams: Arc<Semaphore>,
     /// Those streams that were opened with tokens of the ledger, by tenant. They get a part of the places, so that root
     /// always has the rest.
@@ -92,7 +102,8 @@ impl Shared {
     pub fn new(backend: Arc<dyn Backend>, metrics: Arc<HttpMetrics>) -> Self {
         let streams = Arc::new(Semaphore::new(API_STREAMS_MAX));
         let of_tokens = Shares::new(API_STREAMS_OF_TOKENS_MAX, API_STREAMS_OF_TOKENS_MAX);
-        Shared { backend, metrics, remote: None, streams, of_tokens }
+        let (sessions, pages) = (Arc::default(), Shares::new(API_PAGES_MAX, API_PAGES_MAX));
+        Shared { backend, metrics, remote: None, address: None, sessions, pages, streams, of_tokens }
     }
 
     /// The tenant of a path, after a check of the caller's rights there.
@@ -131,23 +142,41 @@ impl Shared {
         let full = || {
             Failure::new("busy", "too many streams are open with the tokens of this tenant").hint("close some of them")
         };
-        let whose = |token: fabric::ids::TokenId| match &caller.rights {
-            Rights::Tenant(tenant) => self.backend.party(tenant).name.to_string(),
-            _ => format!("token {token}"),
-        };
-        let share = caller.token.map(|token| self.of_tokens.take(&whose(token)).ok_or_else(full)).transpose()?;
-        let ended = Box::pin(rights_end(self.backend.clone(), caller.clone()));
-        Ok(StreamPlace { permit: (self.stream()?, share), ended })
+        let share = caller.token.map(|_| self.of_tokens.take(&self.whose(caller)).ok_or_else(full)).transpose()?;
+        Ok(StreamPlace { permit: (Some(self.stream()?), share), ended: self.rights_end(caller) })
     }
-}
 
-/// Returns when a token of the ledger is revoked, ends, or gets another role. Other credentials last.
-async fn rights_end(backend: Arc<dyn Backend>, caller: Caller) {
-    if caller.token.is_none() {
-        return std::future::pending().await;
+    /// The same for a stream of events.
+    fn place_for_events(&self, caller: &Caller) -> Result<StreamPlace> {
+        if caller.session.is_none() {
+            return self.place(caller);
+        }
+        let full =
+            || Failure::new("busy", "too many pages are open at this node").hint("close some, or ask another node");
+        let share = self.pages.take(&self.whose(caller)).ok_or_else(full)?;
+        Ok(StreamPlace { permit: (None, Some(share)), ended: self.rights_end(caller) })
     }
-    while backend.is_valid(&caller).await {
-        tokio::time::sleep(API_TOKEN_LOOK).await;
+
+    /// Under which name the places of a caller are counted.
+    fn whose(&self, caller: &Caller) -> String {
+        match (&caller.rights, caller.token) {
+            (Rights::Tenant(tenant), _) => self.backend.party(tenant).name.to_string(),
+            (_, Some(token)) => format!("token {token}"),
+            (_, None) => caller.subject.clone(),
+        }
+    }
+
+    /// Completes when a session ends, or a token of the ledger is revoked, ends or gets another role. Other credentials last.
+    fn rights_end(&self, caller: &Caller) -> BoxFuture<()> {
+        if caller.token.is_none() && caller.session.is_none() {
+            return Box::pin(std::future::pending());
+        }
+        let (backend, sessions, caller) = (self.backend.clone(), self.sessions.clone(), caller.clone());
+        Box::pin(async move {
+            while caller.session.is_none_or(|id| sessions.is_open(id)) && backend.is_valid(&caller).await {
+                tokio::time::sleep(API_TOKEN_LOOK).await;
+            }
+        })
     }
 }
 

@@ -53,6 +53,8 @@ struct UpgradeParams {
 /// Events, as server-sent events: those that are kept after the cursor, then new ones.
 #[utoipa::path(get, path = "/v1/events", tag = "events",
     params(("since" = Option<String>, Query, description = "A cursor: only what came after it"),
+        ("recent" = Option<u32>, Query,
+            description = "Without a cursor: begin this many entries before the end of the cluster's audit and of this node's events"),
         ("follow" = Option<bool>, Query, description = "Go on with new events (default)"),
         ("tenant" = Option<String>, Query, description = "Only events of this tenant and those below it"),
         ("Last-Event-ID" = Option<String>, Header, description = "The same as `since`, as browsers send it")),
@@ -65,14 +67,15 @@ pub async fn events(
     params: Params,
     headers: HeaderMap,
 ) -> Result<Sse<impl Stream<Item = std::result::Result<SseEvent, Infallible>>>> {
-    let StreamPlace { permit, ended } = shared.place(&read.caller)?;
+    let StreamPlace { permit, ended } = shared.place_for_events(&read.caller)?;
     let last = headers.get("last-event-id").map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
     let since = last.or(params.get::<String>("since", "a cursor")?).filter(|cursor| !cursor.is_empty());
     let only = params.get::<Name>("tenant", "the name of a tenant")?;
     if let Some(tenant) = &only {
         rights::tenant(&*shared.backend, &read.caller, tenant)?;
     }
-    let events = shared.backend.events(since, params.flag("follow", true)?).await?;
+    let recent = params.get::<u32>("recent", "a number of events")?.map_or(usize::MAX, |recent| recent as usize);
+    let events = shared.backend.events(since, recent, params.flag("follow", true)?).await?;
     let backend = shared.backend.clone();
     let caller = read.caller;
     let within = |backend: &dyn Backend, tenant: &Option<Name>, root: &Name| {
@@ -144,6 +147,25 @@ pub async fn logs(State(shared): State<Shared>, read: Read, params: Params, At(p
     let place = shared.place(&read.caller)?;
     let lines = shared.backend.logs(&read, &tenant, &name, log_query(&params)?).await?;
     Ok(log_answer(&shared, &read, lines.map(|line| line.map(LogLine::from)).boxed(), place))
+}
+
+/// The logs of the present machines of a service, mixed as their lines come.
+#[utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}/logs", tag = "services",
+    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
+        ("tail" = Option<u64>, Query, description = "The last this many lines of each machine; all without it"),
+        ("since" = Option<String>, Query, description = "No lines from before, as for a machine"),
+        ("until" = Option<String>, Query, description = "No lines from this moment on"),
+        ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
+    responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson")))]
+pub async fn service_logs(
+    State(shared): State<Shared>,
+    read: Read,
+    params: Params,
+    At(path): At<Names>,
+) -> Result<Response> {
+    let (tenant, name) = shared.names(&read.caller, "service", &path)?;
+    shared.backend.service(&read, &tenant, &name).await?;
+    logs_by_label(&shared, &read, &params, &path, fabric::model::SERVICE_LABEL).await
 }
 
 /// The logs of the machines whose label `key` has the name in the path, mixed as their lines come.
@@ -229,14 +251,13 @@ fn upgrade_of(request: &mut Request) -> Result<OnUpgrade> {
     }
 }
 
-/// Answers 101, and calls `serve` with the connection once the client has the answer. The connection ends with the token
-/// that the client has shown.
-fn switch<F>(
+/// Calls `serve` with the connection once the client has the answer 101. The connection ends with the token that the client has
+/// shown.
+pub(super) fn serve_upgraded<F>(
     upgrade: OnUpgrade,
     StreamPlace { permit, ended }: StreamPlace,
     serve: impl FnOnce(Upgraded) -> F + Send + 'static,
-) -> Response
-where
+) where
     F: Future<Output = ()> + Send,
 {
     tokio::spawn(async move {
@@ -250,6 +271,14 @@ where
             }
         }
     });
+}
+
+/// Answers 101, and serves the connection.
+fn switch<F>(upgrade: OnUpgrade, place: StreamPlace, serve: impl FnOnce(Upgraded) -> F + Send + 'static) -> Response
+where
+    F: Future<Output = ()> + Send,
+{
+    serve_upgraded(upgrade, place, serve);
     let mut response = StatusCode::SWITCHING_PROTOCOLS.into_response();
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("upgrade"));
     response.headers_mut().insert(UPGRADE, HeaderValue::from_static(UPGRADE_PROTOCOL));

@@ -57,15 +57,17 @@ fn each_role_of_a_tenant_may_do_what_the_one_below_it_may() {
     }
     // These two roles only read.
     for role in [AccessRole::Viewer, AccessRole::Auditor] {
-        assert!(of_role(role).iter().all(|operation| operation.starts_with("GET ")), "{role}");
+        let reads = |operation: &&str| operation.starts_with("GET ") || operation.contains(" /v1/session");
+        assert!(of_role(role).iter().all(reads), "{role}");
     }
     let auditor = of_role(AccessRole::Auditor);
     for contents in ["logs", "kv/{name}/value", "archive", "trace"] {
         assert!(!auditor.iter().any(|operation| operation.ends_with(contents)), "{contents}");
     }
     // These reach into a machine, whatever their method looks like.
-    for inside in ["exec", "console", "copy", "forward"] {
-        let operation = format!("POST /v1/tenants/{{tenant}}/machines/{{name}}/{inside}");
+    let posts = ["exec", "console", "copy", "forward"].map(|inside| ("POST", inside));
+    for (method, inside) in posts.into_iter().chain([("GET", "exec"), ("GET", "console")]) {
+        let operation = format!("{method} /v1/tenants/{{tenant}}/machines/{{name}}/{inside}");
         assert!(!roles[1].contains(operation.as_str()) && roles[2].contains(operation.as_str()), "{inside}");
     }
 }

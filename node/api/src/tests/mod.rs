@@ -5,5 +5,6 @@ mod hostile;
 mod images;
 mod inside;
 mod reads;
+mod sessions;
 mod streams;
 mod writes;

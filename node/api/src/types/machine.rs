@@ -475,6 +475,9 @@ pub struct MachineStatus {
     pub reason: Option<String>,
     /// CPU time used, microseconds.
     pub cpu_micros: u64,
+    /// Thousandths of a core that it has used in the last ten seconds; absent before that is measured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_millis: Option<u64>,
     /// Memory in use.
     pub memory_bytes: u64,
     /// `guaranteed`, or `best-effort` where the host has no memory floor.
@@ -627,6 +630,7 @@ fn status_of(status: Option<model::MachineStatus>, placed: bool) -> MachineStatu
             exit_code: status.exit_code,
             reason: status.reason,
             cpu_micros: status.cpu_micros,
+            cpu_millis: status.details.cpu_millis,
             memory_bytes: status.memory_bytes,
             memory_floor: status.memory_floor,
             ready: status.details.ready,
@@ -641,6 +645,7 @@ fn status_of(status: Option<model::MachineStatus>, placed: bool) -> MachineStatu
             exit_code: None,
             reason: None,
             cpu_micros: 0,
+            cpu_millis: None,
             memory_bytes: 0,
             memory_floor: String::new(),
             ready: None,

@@ -46,6 +46,7 @@ pub fn port(options: &NodeOptions, transport: &Transport, given: Option<Arc<Give
         tls: Some(transport.admin_tls(given.clone())),
         given,
         names: options.admin_names.clone(),
+        pages: Some(smartnode_console::answer),
     }
 }
 

@@ -13,6 +13,7 @@ mod entry;
 mod exec;
 mod kept;
 mod logs;
+mod meters;
 mod nursery;
 mod resize;
 mod roots;
@@ -49,8 +50,8 @@ use super::process::Process;
 use super::record::{self, ENDED, ERRORS, LAUNCH, LaunchRecord, SOCKETS, START, UNUSED, UPPER, WORK};
 use super::session::{self, Session};
 use super::{
-    Duplex, KeptDisk, Launch, Limits, LogLine, LogQuery, Moment, Observed, Plugs, Runtime, RuntimeError, SecretFiles,
-    clients, tables,
+    Duplex, KeptDisk, Launch, Limits, LogLine, LogQuery, Meters, Moment, Observed, Plugs, Runtime, RuntimeError,
+    SecretFiles, clients, tables,
 };
 
 /// The configuration of the container runtime.
@@ -491,6 +492,16 @@ impl Runtime for ContainerRuntime {
     async fn status(&self, id: MachineId) -> Result<MachineStatus, RuntimeError> {
         self.shared.adopt().await?;
         self.shared.status(id)
+    }
+
+    async fn meters(&self) -> Vec<(MachineId, Meters)> {
+        let (shared, up) = (self.shared.clone(), self.shared.up());
+        if up.is_empty() {
+            return Vec::new();
+        }
+        let read =
+            move |name: String| Some((name.parse().ok()?, meters::of(&*shared.host.group(&shared.prefix, &name))));
+        tokio::task::spawn_blocking(move || up.into_iter().filter_map(read).collect()).await.unwrap_or_default()
     }
 
     async fn past_runs(&self, id: MachineId) -> Vec<PastRun> {

@@ -84,6 +84,12 @@ impl AllRates {
         }
     }
 
+    /// The rates of machines at one front door.
+    pub fn of_door(&self, node: NodeId) -> Vec<(MachineId, u64)> {
+        let told = self.lock();
+        told.get(&node).filter(|(at, _)| at.elapsed() < HOLDS).map_or_else(Vec::new, |(_, it)| it.machines.clone())
+    }
+
     /// The sum of all front doors, sorted by key. None when there is no front door, or none reports to this node.
     pub fn all(&self) -> Option<Rates> {
         let told = self.lock();

@@ -1,0 +1,65 @@
+//! Begins and ends sessions of browsers.
+
+use axum::extract::State;
+use axum::http::header::{CACHE_CONTROL, ORIGIN, SET_COOKIE};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+
+use super::Shared;
+use crate::backend::{Caller, Read, Result, Rights};
+use crate::failure::Failure;
+use crate::limits::{SESSION_CODE_TTL, SESSION_TTL};
+use crate::sessions::Credential;
+use crate::types::{NewSession, SessionCode};
+
+/// The refusal of a worker: its root could change the page, and so act as whoever logs in there.
+pub fn not_on_workers() -> Failure {
+    Failure::denied("this node is a worker, and serves no console")
+        .hint("open it on a node with role voter: smartnode ui")
+}
+
+/// Under which name the sessions of a caller are counted.
+fn holder(shared: &Shared, caller: &Caller) -> Result<String> {
+    if shared.backend.root().rights != Rights::Operator {
+        return Err(not_on_workers());
+    }
+    match caller.session {
+        // Otherwise it would never end.
+        Some(_) => Err(Failure::denied("a session cannot begin another one").hint("show a token")),
+        None => Ok(shared.whose(caller)),
+    }
+}
+
+/// Make a code by which a browser begins a session with your rights, once.
+#[utoipa::path(post, path = "/v1/session/codes", tag = "sessions", responses((status = 200, body = SessionCode)))]
+pub async fn make_code(
+    State(shared): State<Shared>,
+    read: Read,
+    Extension(credential): Extension<Credential>,
+) -> Result<Json<SessionCode>> {
+    let address = shared.address.clone().filter(|_| read.caller.from.is_none());
+    let code = shared.sessions.make_code(credential, holder(&shared, &read.caller)?);
+    Ok(Json(SessionCode { code, ttl_ms: SESSION_CODE_TTL.as_millis() as u64, address }))
+}
+
+/// Begin a session with the token or the code in `Authorization`. Later requests to this node need its cookie and its key.
+#[utoipa::path(post, path = "/v1/session", tag = "sessions", responses((status = 200, body = NewSession)))]
+pub async fn begin(
+    State(shared): State<Shared>,
+    read: Read,
+    Extension(credential): Extension<Credential>,
+    headers: HeaderMap,
+) -> Result<Response> {
+    // A proxy may have ended TLS.
+    let is_https = headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
+    let (key, cookie) = shared.sessions.begin(credential, holder(&shared, &read.caller)?, is_https);
+    let session = NewSession { key, ttl_ms: SESSION_TTL.as_millis() as u64 };
+    Ok(([(SET_COOKIE, cookie.as_str()), (CACHE_CONTROL, "no-store")], Json(session)).into_response())
+}
+
+/// End the session of this request, with its streams and terminals.
+#[utoipa::path(delete, path = "/v1/session", tag = "sessions", responses((status = 204, description = "Ended")))]
+pub async fn end(State(shared): State<Shared>, read: Read) -> Response {
+    (StatusCode::NO_CONTENT, [(SET_COOKIE, shared.sessions.end(read.caller.session))]).into_response()
+}

@@ -1,0 +1,142 @@
+//! `exec` and `console` for browsers, which can upgrade a connection to nothing but a websocket.
+
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use futures_util::{SinkExt, StreamExt};
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper_util::rt::TokioIo;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use tokio::io::AsyncWriteExt;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
+
+use super::streams::{UPGRADE_PROTOCOL, serve_upgraded};
+use super::{Names, Shared, StreamPlace};
+use crate::backend::{Duplex, Read, Result};
+use crate::extract::{At, Params, ReadParams};
+use crate::failure::Failure;
+use crate::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
+use crate::redact::{self, Redaction};
+use crate::types::{Exec, Window};
+
+/// Bytes of a message: one frame with its head.
+const MESSAGE_BYTES_MAX: usize = FRAME_PAYLOAD_BYTES_MAX + 5;
+/// Bytes that are read from a browser at once.
+const BUFFER_BYTES: usize = 4 << 10;
+
+/// The upgrade that a request asks for, and the `Sec-WebSocket-Accept` for its key (RFC 6455, section 4.2.2).
+fn handshake(request: &mut Request) -> Result<(OnUpgrade, String)> {
+    let (upgrade, headers) = (request.extensions_mut().remove::<OnUpgrade>(), request.headers());
+    let is_asked = headers.get(UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
+    let Some((upgrade, key)) = upgrade.zip(headers.get(SEC_WEBSOCKET_KEY)).filter(|_| is_asked) else {
+        return Err(Failure::invalid("Upgrade", "absent", "this needs an HTTP upgrade to websocket")
+            .hint("a proxy in between has to pass upgrades on"));
+    };
+    let text = [key.as_bytes(), b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"].concat();
+    Ok((upgrade, STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, &text))))
+}
+
+/// Carries frames both ways until either side ends.
+async fn carry(upgraded: Upgraded, mut machine: Duplex) {
+    let config = WebSocketConfig::default().read_buffer_size(BUFFER_BYTES);
+    let config = config.max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(Some(MESSAGE_BYTES_MAX));
+    let socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await;
+    let ((mut to_client, mut from_client), (mut from_machine, mut to_machine)) =
+        (socket.split(), tokio::io::split(&mut machine));
+    let output = async {
+        while let Ok(Some(frame)) = ExecFrame::read(&mut from_machine).await {
+            let mut bytes = Vec::new();
+            if frame.write(&mut bytes).await.is_err() || to_client.send(Message::binary(bytes)).await.is_err() {
+                return;
+            }
+        }
+        let _ = to_client.close().await;
+    };
+    let input = async {
+        while let Some(Ok(message)) = from_client.next().await {
+            let Message::Binary(bytes) = message else { continue };
+            // A program that has ended reads no input. Its exit code follows on the other half.
+            let _ = to_machine.write_all(&bytes).await.and(to_machine.flush().await);
+        }
+    };
+    tokio::select! {
+        biased;
+        () = output => {}
+        () = input => {}
+    }
+}
+
+/// Answers 101. A browser tells its page nothing of a refused handshake, so the machine's refusal is sent as a frame.
+fn switch(
+    (shared, read): (&Shared, &Read),
+    (upgrade, accept): (OnUpgrade, String),
+    place: StreamPlace,
+    machine: Result<Duplex>,
+) -> Response {
+    let machine = machine.map_err(|failure| {
+        let problem = redact::problem(Redaction::of(&*shared.backend, &read.caller).as_ref(), &failure);
+        ExecFrame::Failed(problem["detail"].as_str().unwrap_or_default().to_owned())
+    });
+    serve_upgraded(upgrade, place, |upgraded| async {
+        match machine {
+            Ok(machine) => carry(upgraded, machine).await,
+            Err(refusal) => {
+                let (mut near, far) = tokio::io::duplex(MESSAGE_BYTES_MAX);
+                let _ = refusal.write(&mut near).await;
+                drop(near);
+                carry(upgraded, Box::new(far)).await;
+            }
+        }
+    });
+    let protocols = [(CONNECTION, "upgrade"), (UPGRADE, "websocket"), (SEC_WEBSOCKET_PROTOCOL, UPGRADE_PROTOCOL)];
+    (StatusCode::SWITCHING_PROTOCOLS, protocols, [(SEC_WEBSOCKET_ACCEPT, accept)]).into_response()
+}
+
+/// Run a program with a terminal in a machine, over a websocket with the protocol `smartnode-stream`. Each binary message is one
+/// frame of `POST .../exec`.
+#[utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/exec", tag = "machines",
+    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
+        ("program" = Option<String>, Query, description = "The program; `/bin/sh` without it"),
+        ("rows" = Option<u16>, Query, description = "Lines of the terminal"),
+        ("columns" = Option<u16>, Query, description = "Characters of a line")),
+    responses((status = 101, description = "Messages follow")))]
+pub async fn exec_by_websocket(
+    State(shared): State<Shared>,
+    read: Read,
+    params: Params,
+    At(path): At<Names>,
+    mut request: Request,
+) -> Result<Response> {
+    let (tenant, name) = shared.names(&read.caller, "machine", &path)?;
+    let size = |key, usual| params.get::<u16>(key, "0 to 65535").map(|size| size.unwrap_or(usual));
+    let exec = Exec {
+        argv: vec![params.get("program", "a program")?.unwrap_or_else(|| "/bin/sh".to_owned())],
+        stdin: true,
+        env: [("TERM".to_owned(), "xterm-256color".to_owned())].into(),
+        terminal: Some(Window { rows: size("rows", 24)?, columns: size("columns", 80)? }),
+        ..Exec::default()
+    };
+    let (asked, exec, place) = (handshake(&mut request)?, exec.check()?, shared.place(&read.caller)?);
+    let machine = shared.backend.exec(&read, &tenant, &name, exec).await;
+    Ok(switch((&shared, &read), asked, place, machine))
+}
+
+/// Attach to the machine's own program, over a websocket like that of `GET .../exec`.
+#[utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/console", tag = "machines",
+    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 101, description = "Messages follow")))]
+pub async fn console_by_websocket(
+    State(shared): State<Shared>,
+    read: Read,
+    At(path): At<Names>,
+    mut request: Request,
+) -> Result<Response> {
+    let (tenant, name) = shared.names(&read.caller, "machine", &path)?;
+    let (asked, place) = (handshake(&mut request)?, shared.place(&read.caller)?);
+    let machine = shared.backend.console(&read, &tenant, &name).await;
+    Ok(switch((&shared, &read), asked, place, machine))
+}

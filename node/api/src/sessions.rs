@@ -1,0 +1,178 @@
+//! Sessions of browsers, and the codes that begin one. They are in the memory of the node that has begun them.
+//!
+//! A session has two halves, and each is useless alone. One is a cookie that no script reads. Browsers send cookies to every
+//! port of a host, and so to the programs of tenants that are published there. The other half is a key, which only pages of
+//! the console's own origin can read, and which they send as a header.
+//!
+//! A session stands for the credential that has begun it, which is checked at each request as if it had been shown.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use axum::http::HeaderMap;
+use axum::http::header::{COOKIE, SEC_WEBSOCKET_PROTOCOL};
+use fabric::seams::draw;
+use fabric::seams::real::KernelEntropy;
+use tokio::time::Instant;
+
+use crate::backend::SessionId;
+use crate::limits::{SESSION_CODE_TTL, SESSION_TTL, SESSIONS_MAX};
+
+/// The path at which sessions begin and end.
+pub const SESSION: &str = "/v1/session";
+/// The beginning of every code.
+pub const CODE: &str = "sncode1-";
+/// The header with the key of a session.
+const KEY_HEADER: &str = "smartnode-session";
+/// The beginning of every key.
+const KEY: &str = "key-";
+
+/// What a caller has shown.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Credential {
+    /// It is root at the unix socket.
+    Root,
+    /// A bearer token.
+    Token(String),
+}
+
+struct Entry {
+    credential: Credential,
+    /// The tenant of the credential, or the credential's own name.
+    holder: String,
+    ends: Instant,
+}
+
+/// Sessions or codes by the hashes of their secrets.
+#[derive(Default)]
+struct Table(BTreeMap<SessionId, Entry>);
+
+impl Table {
+    /// Adds an entry. In a full table, the holder with most entries loses its oldest one, so that nobody pushes others out.
+    fn add(&mut self, secret: &str, (credential, holder): (Credential, String), ttl: Duration) {
+        let now = Instant::now();
+        if self.0.len() >= SESSIONS_MAX {
+            self.0.retain(|_, entry| entry.ends > now);
+        }
+        if self.0.len() >= SESSIONS_MAX {
+            let mut counts = BTreeMap::<&str, usize>::new();
+            self.0.values().for_each(|entry| *counts.entry(&entry.holder).or_default() += 1);
+            let rank = |entry: &Entry| (counts[entry.holder.as_str()], std::cmp::Reverse(entry.ends));
+            let oldest = self.0.iter().max_by_key(|(_, entry)| rank(entry)).map(|(id, _)| *id);
+            oldest.and_then(|id| self.0.remove(&id));
+        }
+        self.0.insert(id_of(secret), Entry { credential, holder, ends: now + ttl });
+    }
+
+    fn get(&self, id: SessionId) -> Option<&Entry> {
+        self.0.get(&id).filter(|entry| entry.ends > Instant::now())
+    }
+}
+
+fn id_of(secret: &str) -> SessionId {
+    SessionId(*blake3::hash(secret.as_bytes()).as_bytes())
+}
+
+fn random<const BYTES: usize>() -> String {
+    draw::<BYTES>(&KernelEntropy).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
+    table.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The key of a session in a request. Browsers cannot give a websocket any header but its protocols.
+pub fn key_in(headers: &HeaderMap) -> Option<&str> {
+    let named = headers.get(KEY_HEADER).or_else(|| headers.get(SEC_WEBSOCKET_PROTOCOL))?;
+    named.to_str().ok()?.split(',').map(str::trim).find(|word| word.starts_with(KEY))
+}
+
+/// The sessions and codes of one port.
+#[derive(Default)]
+pub struct Sessions {
+    /// The name of the cookie. It differs between ports, since a browser may reach several nodes at `localhost`.
+    cookie: std::sync::OnceLock<String>,
+    codes: Mutex<Table>,
+    open: Mutex<Table>,
+}
+
+impl Sessions {
+    fn cookie(&self) -> &str {
+        self.cookie.get_or_init(|| format!("smartnode-{}", random::<4>()))
+    }
+
+    /// Makes a code that stands for a credential once.
+    pub fn make_code(&self, credential: Credential, holder: String) -> String {
+        let code = format!("{CODE}{}", random::<24>());
+        lock(&self.codes).add(&code, (credential, holder), SESSION_CODE_TTL);
+        code
+    }
+
+    /// Uses a code up.
+    pub fn redeem(&self, code: &str) -> Option<Credential> {
+        let entry = lock(&self.codes).0.remove(&id_of(code))?;
+        (entry.ends > Instant::now()).then_some(entry.credential)
+    }
+
+    /// Begins a session. Returns its key, and the value of `Set-Cookie`.
+    pub fn begin(&self, credential: Credential, holder: String, is_https: bool) -> (String, String) {
+        let (key, value) = (format!("{KEY}{}", random::<24>()), random::<24>());
+        lock(&self.open).add(&format!("{key} {value}"), (credential, holder), SESSION_TTL);
+        // Without a path it holds for the directory of the request, whatever a proxy has put before that.
+        let (name, seconds, secure) = (self.cookie(), SESSION_TTL.as_secs(), if is_https { "; Secure" } else { "" });
+        (key, format!("{name}={value}; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}"))
+    }
+
+    /// The session of a request with this key.
+    pub fn find(&self, key: &str, headers: &HeaderMap) -> Option<(SessionId, Credential)> {
+        let cookies = headers.get_all(COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        let own = |cookie| std::str::from_utf8(cookie).ok()?.trim().strip_prefix(self.cookie())?.strip_prefix('=');
+        let open = lock(&self.open);
+        let mut ids = cookies.filter_map(own).map(|value| id_of(&format!("{key} {value}")));
+        ids.find_map(|id| Some((id, open.get(id)?.credential.clone())))
+    }
+
+    /// Whether a session lasts.
+    pub fn is_open(&self, id: SessionId) -> bool {
+        lock(&self.open).get(id).is_some()
+    }
+
+    /// Ends a session. Returns the value of `Set-Cookie` that removes its cookie.
+    pub fn end(&self, id: Option<SessionId>) -> String {
+        id.and_then(|id| lock(&self.open).0.remove(&id));
+        format!("{}=; Max-Age=0; HttpOnly; SameSite=Strict", self.cookie())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_cookie(set: &str) -> HeaderMap {
+        let line = format!("other=1; {}", set.split(';').next().unwrap());
+        HeaderMap::from_iter([(COOKIE, line.parse().unwrap())])
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn codes_and_sessions_end_in_time() {
+        let sessions = Sessions::default();
+        let [early, late] = [(); 2].map(|()| sessions.make_code(Credential::Root, "root".into()));
+        let (key, cookie) = sessions.begin(Credential::Root, "root".into(), true);
+        assert!(sessions.redeem(&early).is_some() && sessions.redeem(&early).is_none() && cookie.ends_with("; Secure"));
+        tokio::time::advance(SESSION_CODE_TTL).await;
+        assert!(sessions.redeem(&late).is_none() && sessions.find(&key, &with_cookie(&cookie)).is_some());
+        tokio::time::advance(SESSION_TTL).await;
+        assert!(sessions.find(&key, &with_cookie(&cookie)).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn whoever_begins_most_sessions_loses_its_own() {
+        let sessions = Sessions::default();
+        let (key, cookie) = sessions.begin(Credential::Root, "root".into(), false);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        (0..SESSIONS_MAX + 3).for_each(|_| drop(sessions.begin(Credential::Token("t".into()), "acme".into(), false)));
+        assert!(sessions.find(&key, &with_cookie(&cookie)).is_some());
+        assert_eq!(lock(&sessions.open).0.len(), SESSIONS_MAX);
+    }
+}

@@ -1,0 +1,160 @@
+//! Takes this node's samples of what machines use, and adds up the histories of all nodes for a client.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::{Name, SERVICE_LABEL};
+use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::{records, wire};
+use futures_util::future::join_all;
+use raft_store::state::State;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_api::backend::{HistoryBackend, HistoryOf, Liveness, Read, Result};
+use smartnode_api::failure::Failure;
+use smartnode_api::types::History;
+use smartnode_machines::history::{Figures, Reading, STEP_MS, Span, Subject, add};
+use smartnode_member::asks;
+use smartnode_member::liveness::liveness;
+use smartnode_member::starting::{Starting, started};
+
+use super::NodeBackend;
+
+/// Asks a node for its part of a history.
+pub const HISTORY: Kind = 377;
+/// How long a client waits for nodes.
+const DEADLINE: Duration = Duration::from_secs(1);
+
+/// The question of [`HISTORY`]. It is about the last of tenant, service and machine that it names, or about all machines.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
+pub struct HistoryAskV1 {
+    tenant: Option<Name>,
+    service: Option<Name>,
+    machine: Option<MachineId>,
+    tier: u8,
+    samples: (u64, u64),
+}
+
+/// Its answer: the known points by their numbers.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct HistoryAnswerV1(Vec<(u64, [u64; 5])>);
+
+records!(HistoryAskV1 = (574, 1), HistoryAnswerV1 = (575, 1));
+
+/// The tenant and the service of a machine. Workers know a machine's service only by its label.
+fn groups(state: &State, machine: MachineId) -> Vec<Subject> {
+    let Some(record) = state.machines.get(&machine) else { return Vec::new() };
+    let service = record.spec.labels.get(SERVICE_LABEL).and_then(|name| name.parse().ok());
+    let service = service.map(|service| Subject::Service(record.tenant.clone(), service));
+    service.into_iter().chain([Subject::Tenant(record.tenant.clone())]).collect()
+}
+
+/// Takes a sample whenever a step of the wall clock ends, so that those of all nodes are about the same time. Never returns.
+pub async fn sample(backend: NodeBackend) {
+    let NodeBackend { cluster, hosting, traffic, .. } = &backend;
+    loop {
+        tokio::time::sleep(Duration::from_millis(STEP_MS - cluster.now_ms() % STEP_MS)).await;
+        let ended = ((cluster.now_ms() + STEP_MS / 2) / STEP_MS).saturating_sub(1);
+        let reading = Reading {
+            meters: hosting.runtime.meters().await.into_iter().collect(),
+            steady_ms: cluster.started.elapsed().as_millis() as u64,
+            requests: traffic.door.told.of_door(cluster.me),
+        };
+        cluster.ledger.read(|state| hosting.history.note(ended, reading, |machine| groups(state, machine)));
+    }
+}
+
+/// Serves [`HISTORY`].
+pub fn register(router: &mut Router, starting: &Starting<NodeBackend>) {
+    let here = starting.clone();
+    router.on(HISTORY, move |peer, body| serve(here.clone(), peer, body));
+}
+
+async fn serve(starting: Starting<NodeBackend>, peer: Peer, body: Vec<u8>) -> std::result::Result<Vec<u8>, Refusal> {
+    asks::operator(peer)?;
+    Ok(wire::encode(&HistoryAnswerV1(started(&starting)?.own_points(asks::read(&body)?))))
+}
+
+/// The question about something, and since when its tenant exists: an earlier one of its name may have been somebody else's.
+fn question(state: &State, of: &HistoryOf) -> Result<(HistoryAskV1, u64)> {
+    let about = |tenant: &Name| HistoryAskV1 { tenant: Some(tenant.clone()), ..HistoryAskV1::default() };
+    match of {
+        HistoryOf::Cluster | HistoryOf::Node(_) => Ok((HistoryAskV1::default(), 0)),
+        HistoryOf::Tenant(tenant) => {
+            let record = state.tenants.get(tenant).ok_or_else(|| Failure::not_found("tenant", tenant))?;
+            Ok((about(tenant), record.created_ms))
+        }
+        HistoryOf::Service(tenant, name) => {
+            state.services.get(&(tenant.clone(), name.clone())).ok_or_else(|| Failure::not_found("service", name))?;
+            let (_, made_ms) = question(state, &HistoryOf::Tenant(tenant.clone()))?;
+            Ok((HistoryAskV1 { service: Some(name.clone()), ..about(tenant) }, made_ms))
+        }
+        HistoryOf::Machine(tenant, name) => {
+            let record = state.machine_by_name(tenant, name).ok_or_else(|| Failure::not_found("machine", name))?;
+            Ok((HistoryAskV1 { machine: Some(record.id), ..about(tenant) }, 0))
+        }
+    }
+}
+
+impl NodeBackend {
+    fn own_points(&self, ask: HistoryAskV1) -> Vec<(u64, Figures)> {
+        let subject = match (ask.tenant, ask.service, ask.machine) {
+            (_, _, Some(machine)) => Subject::Machine(machine),
+            (Some(tenant), Some(service), _) => Subject::Service(tenant, service),
+            (Some(tenant), ..) => Subject::Tenant(tenant),
+            _ => Subject::All,
+        };
+        self.hosting.history.read(&subject, Span { tier: ask.tier, samples: ask.samples })
+    }
+
+    async fn points_of(&self, node: NodeId, ask: &HistoryAskV1) -> Option<Vec<(u64, Figures)>> {
+        if node == self.cluster.me {
+            return Some(self.own_points(ask.clone()));
+        }
+        if liveness(&self.cluster, node).0 == Liveness::Down {
+            return None;
+        }
+        let answer = self.cluster.call(node, HISTORY, wire::encode(ask), DEADLINE).await.ok()?;
+        asks::read(&answer).ok().map(|HistoryAnswerV1(points)| points)
+    }
+}
+
+#[async_trait]
+impl HistoryBackend for NodeBackend {
+    async fn history(&self, read: &Read, of: &HistoryOf, from_ms: u64) -> Result<History> {
+        self.fresh(read).await?;
+        let (ask, made_ms) = self.cluster.ledger.read(|state| question(state, of))?;
+        let span = Span::until(from_ms, self.cluster.now_ms());
+        let ask = HistoryAskV1 { tier: span.tier, samples: span.samples, ..ask };
+        let nodes: Vec<NodeId> = match of {
+            HistoryOf::Node(node) => vec![*node],
+            _ => self.cluster.ledger.read(|state| state.nodes.keys().copied().collect()),
+        };
+        let answers = join_all(nodes.iter().map(|node| self.points_of(*node, &ask))).await;
+        let (mut sums, mut unreachable) = (BTreeMap::<u64, Figures>::new(), Vec::new());
+        let is_wanted =
+            |(point, _): &(u64, Figures)| span.points().contains(point) && *point >= made_ms.div_ceil(span.step_ms());
+        for (node, points) in nodes.into_iter().zip(answers) {
+            match points {
+                Some(points) => {
+                    points.into_iter().filter(is_wanted).for_each(|(at, it)| add(sums.entry(at).or_default(), it));
+                }
+                None => unreachable.push(self.cluster.node_name(node)),
+            }
+        }
+        unreachable.sort();
+        let row = |at: usize| span.points().map(|point| Some(sums.get(&point)?[at])).collect::<Vec<_>>();
+        Ok(History {
+            from_ms: span.points().start() * span.step_ms(),
+            step_ms: span.step_ms(),
+            cpu_millis: row(0),
+            memory_bytes: row(1),
+            disk_bytes_per_second: row(2),
+            network_bytes_per_second: row(3),
+            requests_per_second: row(4).into_iter().map(|rate| Some(rate? as f64 / 1_000.0)).collect(),
+            partial: !unreachable.is_empty(),
+            unreachable,
+        })
+    }
+}

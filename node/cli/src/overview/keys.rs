@@ -1,0 +1,60 @@
+//! Keys, from the bytes that a terminal sends. Pure.
+
+/// A key that the overview knows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Key {
+    Char(char),
+    /// With Ctrl, as a small letter.
+    Control(char),
+    Enter,
+    Escape,
+    Back,
+    Up,
+    Down,
+    PageUp,
+    PageDown,
+    Home,
+    End,
+}
+
+/// The keys in what one read has brought. Unknown sequences are left out.
+pub fn read(bytes: &[u8]) -> Vec<Key> {
+    let text = String::from_utf8_lossy(bytes);
+    let (mut chars, mut keys) = (text.chars().peekable(), Vec::new());
+    while let Some(char) = chars.next() {
+        keys.push(match char {
+            '\u{1b}' if chars.next_if(|next| matches!(next, '[' | 'O')).is_some() => {
+                let number: String = std::iter::from_fn(|| chars.next_if(|next| ('0'..='?').contains(next))).collect();
+                match (number.as_str(), chars.next()) {
+                    (_, Some('A')) => Key::Up,
+                    (_, Some('B')) => Key::Down,
+                    ("5", Some('~')) => Key::PageUp,
+                    ("6", Some('~')) => Key::PageDown,
+                    ("1", Some('~')) | (_, Some('H')) => Key::Home,
+                    ("4", Some('~')) | (_, Some('F')) => Key::End,
+                    _ => continue,
+                }
+            }
+            '\u{1b}' => Key::Escape,
+            '\r' | '\n' => Key::Enter,
+            '\u{7f}' | '\u{8}' => Key::Back,
+            '\u{1}'..='\u{1a}' => Key::Control((b'a' - 1 + char as u8).into()),
+            char if char.is_control() => continue,
+            char => Key::Char(char),
+        });
+    }
+    keys
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Key::*;
+    use super::*;
+
+    #[test]
+    fn sequences_are_one_key_each() {
+        let typed = b"j\x1b[A\x1bOB\x1b[6~\x1b[15;2~\x04\r\x7f\xc3\xa9\x1b";
+        assert_eq!(read(typed), [Char('j'), Up, Down, PageDown, Control('d'), Enter, Back, Char('é'), Escape]);
+        assert_eq!(read(b"\x1b["), []);
+    }
+}

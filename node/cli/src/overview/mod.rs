@@ -1,0 +1,137 @@
+//! `smartnode top` without a name, in a terminal: the cluster and its lists, with the keys of k9s.
+//!
+//! `screen` decides and `ask` talks to the node. This file has the terminal.
+
+mod ask;
+mod keys;
+mod screen;
+
+use std::collections::VecDeque;
+use std::io::{self, IsTerminal};
+use std::time::Duration;
+
+use nix::fcntl::OFlag;
+use smartnode_runtime::terminal::window_of;
+use smartnode_settings::error::{CliError, Exit, Result};
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe::Receiver;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::Instant;
+
+use self::screen::{Effect, Screen};
+use super::flags::Output;
+use super::output;
+use super::session::Session;
+use super::terminal::{Raw, killed};
+use super::top::{self, TopArgs};
+
+/// Keys wait for the node at most this long.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// The terminal's second screen, without cursor and wrapping; and the way back.
+const ENTER: &str = "\u{1b}[?1049h\u{1b}[?25l\u{1b}[?7l";
+const LEAVE: &str = "\u{1b}[?7h\u{1b}[?25h\u{1b}[?1049l";
+
+/// The terminal while it shows the overview. Dropping this restores it.
+struct Terminal {
+    /// Opened anew, since reads of standard input cannot be called off, and would take keys from a shell.
+    keys: Receiver,
+    _raw: Option<Raw>,
+}
+
+impl Terminal {
+    fn begin() -> Result<Self> {
+        let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY | OFlag::O_CLOEXEC;
+        let open = |path: &str| nix::fcntl::open(path, flags, nix::sys::stat::Mode::empty());
+        let keys = open("/proc/self/fd/0").or_else(|_| open("/dev/tty")).map_err(io::Error::from)?;
+        let keys = Receiver::from_owned_fd_unchecked(keys)?;
+        let terminal = Terminal { keys, _raw: Raw::begin() };
+        output::is_taken(io::stdout(), ENTER)?;
+        Ok(terminal)
+    }
+
+    async fn typed(&mut self) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; 1024];
+        let count = self.keys.read(&mut bytes).await?;
+        bytes.truncate(count);
+        if count == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(bytes) }
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        // An error means that the terminal is gone.
+        let _ = output::is_taken(io::stdout(), LEAVE);
+    }
+}
+
+/// Runs `exec -it` as a program of its own, with the same node and rights. Returns what it has complained of.
+async fn shell(session: &Session, machine: &str) -> Result<String> {
+    let (global, mut command) = (&session.global, tokio::process::Command::new(std::env::current_exe()?));
+    command.args(["--admin", &session.client.address().to_string(), "--tenant", global.tenant()]);
+    let files = [("--data-dir", &global.place.data_dir), ("--config", &global.place.config)];
+    for (flag, file) in files.into_iter().chain([("--token-file", &global.token_file), ("--ca", &global.ca)]) {
+        command.args(file.iter().flat_map(|file| [flag.as_ref(), file.as_os_str()]));
+    }
+    command.args(["machine", "exec", "-it", machine, "/bin/sh"]).stderr(std::process::Stdio::piped());
+    let ended = command.spawn()?.wait_with_output().await?;
+    Ok(String::from_utf8_lossy(&ended.stderr).lines().next().unwrap_or_default().to_owned())
+}
+
+/// Shows the overview until the user ends it or wants a shell, whose machine is the result.
+async fn browse(session: &mut Session, screen: &mut Screen, every: Duration) -> Result<Option<String>> {
+    let (mut terminal, mut resized) = (Terminal::begin()?, signal(SignalKind::window_change())?);
+    let (mut due, mut answered, mut pressed) = (Instant::now(), Instant::now(), VecDeque::new());
+    loop {
+        if due <= Instant::now() {
+            match ask::read(session, screen).await {
+                Ok(()) => answered = Instant::now(),
+                Err(error) => {
+                    screen.head = vec![format!("this is {} s old: {}", answered.elapsed().as_secs(), error.cause)];
+                }
+            }
+            due = Instant::now() + every;
+        }
+        let window = window_of(io::stdout()).unwrap_or_default();
+        output::is_taken(io::stdout(), screen.draw(window.rows.into(), window.columns.into()))?;
+        if pressed.is_empty() {
+            tokio::select! {
+                biased;
+                typed = terminal.typed() => pressed.extend(keys::read(&typed?)),
+                _ = resized.recv() => {}
+                () = tokio::time::sleep_until(due) => {}
+            }
+        }
+        // Keys that were typed ahead wait for what the one before them has asked for.
+        match std::iter::from_fn(|| pressed.pop_front()).find_map(|key| screen.press(key)) {
+            None => continue,
+            Some(Effect::Quit) => return Ok(None),
+            Some(Effect::Shell(machine)) => return Ok(Some(machine)),
+            Some(Effect::Read) => {}
+            Some(Effect::Change(change)) => {
+                let asked = ask::change(session, &change).await;
+                screen.said = asked.map_or_else(|error| error.cause, |()| format!("asked: {}", change.command()));
+            }
+        }
+        due = Instant::now();
+    }
+}
+
+/// `smartnode top`. With names or options of a measurement, and outside a terminal, it is `machine top`.
+pub async fn run(session: &mut Session, args: TopArgs) -> Result<()> {
+    let is_watched = io::stdin().is_terminal() && io::stdout().is_terminal();
+    if !is_watched || !args.is_bare() || session.global.output != Output::Table || session.global.dry_run {
+        return top::run(session, args).await;
+    }
+    let mut screen = Screen::default();
+    session.client.timeout = PATIENCE;
+    ask::read(session, &mut screen).await?;
+    loop {
+        let machine = tokio::select! {
+            biased;
+            () = killed() => return Err(CliError::new(Exit::Interrupted, "interrupted by a signal")),
+            browsed = browse(session, &mut screen, args.every) => browsed?,
+        };
+        let Some(machine) = machine else { return Ok(()) };
+        screen.said = shell(session, &machine).await?;
+    }
+}

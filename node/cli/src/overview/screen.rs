@@ -1,0 +1,318 @@
+//! What the overview shows, and what its keys do. Pure.
+
+use super::keys::Key;
+use crate::output;
+
+/// The lists, by their words in the API and on the command line, with the short form that `:` takes beside any beginning.
+pub const LISTS: [(&str, &str); 6] =
+    [("machine", "po"), ("service", "svc"), ("node", "no"), ("volume", "pv"), ("project", "pr"), ("network", "net")];
+
+const HELP: &str = "\
+:machines :services :nodes :volumes :projects :networks   another list; 1 to 6 do the same
+j k, arrows, g G, Ctrl-F Ctrl-B   down, up, first, last, a page on and back
+/TEXT     only lines with this text
+Enter d   describe
+l         the log of a machine or a project
+s         a shell in a machine; the number of machines of a service
+r         restart a machine; drain a node
+c u       cordon a node, and undo that
+Ctrl-D    delete a machine or a service
+Esc       back
+q, :q     quit";
+const HINT: &str = ": lists  / filter  d describe  l log  s shell or scale  r restart  Ctrl-D delete  ? help  q quit";
+
+/// A change of the chosen thing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Change {
+    /// Its word in [`LISTS`].
+    pub kind: &'static str,
+    pub name: String,
+    /// The verb of the command line.
+    pub verb: &'static str,
+    /// For `scale`.
+    pub replicas: Option<u32>,
+}
+
+impl Change {
+    /// The command that does the same.
+    pub fn command(&self) -> String {
+        let number = self.replicas.map(|replicas| format!("={replicas}")).unwrap_or_default();
+        format!("smartnode {} {} {}{number}", self.kind, self.verb, self.name)
+    }
+}
+
+/// What the driver has to do after a key.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Effect {
+    Quit,
+    /// Ask the node for what is shown now.
+    Read,
+    Shell(String),
+    Change(Change),
+}
+
+/// A text that is shown instead of the list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Text {
+    Help,
+    Description(String),
+    Log(String),
+}
+
+#[derive(Debug, Default)]
+enum Prompt {
+    #[default]
+    None,
+    List(String),
+    Filter,
+    Scale(Change, String),
+    Confirm(Change),
+}
+
+/// The overview.
+#[derive(Debug, Default)]
+pub struct Screen {
+    /// Index in [`LISTS`].
+    list: usize,
+    /// Lines about the cluster.
+    pub head: Vec<String>,
+    pub columns: &'static [&'static str],
+    /// The name and the cells of each thing.
+    pub rows: Vec<(String, Vec<String>)>,
+    pub text: Option<Text>,
+    pub lines: Vec<String>,
+    /// The last message.
+    pub said: String,
+    /// The choice stays with its thing while the list changes.
+    chosen: Option<String>,
+    /// The first line in view; none follows the end of a text.
+    top: Option<usize>,
+    /// Lines in view.
+    height: usize,
+    filter: String,
+    prompt: Prompt,
+}
+
+/// Edits a line that is being typed.
+fn edit(line: &mut String, key: Key) {
+    match key {
+        Key::Char(char) if line.len() < 256 => line.push(char),
+        Key::Back => drop(line.pop()),
+        _ => {}
+    }
+}
+
+impl Screen {
+    /// The word of the list that is shown.
+    pub fn kind(&self) -> &'static str {
+        LISTS[self.list].0
+    }
+
+    fn matches(&self, text: &str) -> bool {
+        self.filter.is_empty() || text.to_lowercase().contains(&self.filter.to_lowercase())
+    }
+
+    /// The rows that pass the filter, and the index of the chosen one.
+    fn shown(&self) -> (Vec<&(String, Vec<String>)>, usize) {
+        let rows: Vec<_> = self.rows.iter().filter(|(_, cells)| self.matches(&cells.join(" "))).collect();
+        let at = rows.iter().position(|(name, _)| Some(name) == self.chosen.as_ref());
+        (rows, at.unwrap_or(0))
+    }
+
+    fn show(&mut self, list: usize, text: Option<Text>) -> Option<Effect> {
+        if list != self.list {
+            (self.list, self.chosen, self.rows) = (list, None, Vec::new());
+        }
+        self.lines = if text == Some(Text::Help) { HELP.lines().map(str::to_owned).collect() } else { Vec::new() };
+        (self.top, self.filter) = (if matches!(text, Some(Text::Log(_))) { None } else { Some(0) }, String::new());
+        self.text = text;
+        Some(Effect::Read)
+    }
+
+    fn step(&mut self, by: isize) {
+        if self.text.is_some() {
+            let end = self.lines.iter().filter(|line| self.matches(line)).count().saturating_sub(self.height);
+            self.top = Some(self.top.unwrap_or(end).saturating_add_signed(by)).filter(|top| *top < end);
+            return;
+        }
+        let (rows, at) = self.shown();
+        self.chosen = rows.get(at.saturating_add_signed(by)).or(rows.last()).map(|(name, _)| name.clone());
+    }
+
+    /// Takes a key.
+    pub fn press(&mut self, key: Key) -> Option<Effect> {
+        self.said.clear();
+        match (std::mem::take(&mut self.prompt), key) {
+            (_, Key::Control('c')) => return Some(Effect::Quit),
+            (Prompt::None, key) => return self.browse(key),
+            (Prompt::Confirm(change), Key::Char('y')) => return Some(Effect::Change(change)),
+            (Prompt::Filter, Key::Escape) => self.filter.clear(),
+            (Prompt::Confirm(_), _) | (_, Key::Escape) | (Prompt::Filter, Key::Enter) => {}
+            (Prompt::List(word), Key::Enter) if matches!(word.as_str(), "q" | "quit") => return Some(Effect::Quit),
+            (Prompt::List(word), Key::Enter) => {
+                match LISTS.iter().position(|(kind, short)| word == *short || format!("{kind}s").starts_with(&word)) {
+                    Some(list) => return self.show(list, None),
+                    None => self.said = format!("there is no list {word:?}: ? names them"),
+                }
+            }
+            (Prompt::Scale(change, number), Key::Enter) => match number.trim().parse() {
+                Ok(number) => self.prompt = Prompt::Confirm(Change { replicas: Some(number), ..change }),
+                Err(_) => self.said = format!("{number:?} is no number"),
+            },
+            (mut prompt, key) => {
+                match &mut prompt {
+                    Prompt::List(line) | Prompt::Scale(_, line) => edit(line, key),
+                    _ => edit(&mut self.filter, key),
+                }
+                self.prompt = prompt;
+            }
+        }
+        None
+    }
+
+    fn browse(&mut self, key: Key) -> Option<Effect> {
+        let page = self.height.max(1) as isize;
+        match key {
+            Key::Char('j') | Key::Down => self.step(1),
+            Key::Char('k') | Key::Up => self.step(-1),
+            Key::Control('f') | Key::PageDown => self.step(page),
+            Key::Control('b') | Key::PageUp => self.step(-page),
+            Key::Char('g') | Key::Home => self.step(isize::MIN),
+            Key::Char('G') | Key::End => self.step(isize::MAX),
+            Key::Char(':') => self.prompt = Prompt::List(String::new()),
+            Key::Char('/') => (self.prompt, self.filter) = (Prompt::Filter, String::new()),
+            Key::Char('?') => return self.show(self.list, Some(Text::Help)),
+            Key::Char(digit @ '1'..='6') => return self.show(digit as usize - '1' as usize, None),
+            Key::Escape if !self.filter.is_empty() => self.filter.clear(),
+            Key::Escape | Key::Char('q') if self.text.is_some() => return self.show(self.list, None),
+            Key::Char('q') => return Some(Effect::Quit),
+            key if self.text.is_none() => return self.act(key),
+            _ => {}
+        }
+        None
+    }
+
+    /// Takes a key that is about the chosen thing.
+    fn act(&mut self, key: Key) -> Option<Effect> {
+        let (rows, at) = self.shown();
+        let (kind, name) = (self.kind(), rows.get(at)?.0.clone());
+        self.chosen = Some(name.clone());
+        let change = |verb| Change { kind, name: name.clone(), verb, replicas: None };
+        self.prompt = match (kind, key) {
+            (_, Key::Enter | Key::Char('d' | 'y')) => return self.show(self.list, Some(Text::Description(name))),
+            ("machine" | "project", Key::Char('l')) => return self.show(self.list, Some(Text::Log(name))),
+            ("machine", Key::Char('s')) => return Some(Effect::Shell(name)),
+            ("service", Key::Char('s')) => Prompt::Scale(change("scale"), String::new()),
+            ("machine", Key::Char('r')) => Prompt::Confirm(change("restart")),
+            ("machine" | "service", Key::Control('d')) => Prompt::Confirm(change("delete")),
+            ("node", Key::Char('r')) => Prompt::Confirm(change("drain")),
+            ("node", Key::Char('c')) => Prompt::Confirm(change("cordon")),
+            ("node", Key::Char('u')) => Prompt::Confirm(change("uncordon")),
+            _ => Prompt::None,
+        };
+        None
+    }
+
+    /// The title, the lines below it, and which of them is chosen.
+    fn body(&mut self) -> (String, Vec<String>, Option<usize>) {
+        if let Some(text) = &self.text {
+            let lines: Vec<&String> = self.lines.iter().filter(|line| self.matches(line)).collect();
+            let end = lines.len().saturating_sub(self.height);
+            let title = match text {
+                Text::Help => "keys".to_owned(),
+                Text::Description(name) => format!("{} {name}", self.kind()),
+                Text::Log(name) => format!("log of {name}"),
+            };
+            let lines = lines.into_iter().skip(self.top.unwrap_or(end).min(end)).take(self.height);
+            return (title, lines.cloned().collect(), None);
+        }
+        let ((rows, at), height) = (self.shown(), self.height.saturating_sub(1).max(1));
+        let top = self.top.unwrap_or(0).clamp((at + 1).saturating_sub(height), at);
+        let cells: Vec<_> = rows.iter().skip(top).take(height).map(|(_, cells)| cells.clone()).collect();
+        let (title, chosen) = (format!("{}s ({})", self.kind(), rows.len()), (!rows.is_empty()).then(|| at - top + 1));
+        self.top = Some(top);
+        (title, output::table(self.columns, &cells).lines().map(str::to_owned).collect(), chosen)
+    }
+
+    /// What is written to a terminal of this size. No text of others moves its cursor.
+    pub fn draw(&mut self, rows: usize, columns: usize) -> String {
+        let head: Vec<String> = self.head.iter().take(rows / 3).cloned().collect();
+        self.height = rows.saturating_sub(head.len() + 3).max(1);
+        let (title, body, chosen) = self.body();
+        let last = match &self.prompt {
+            Prompt::List(word) => format!(":{word}"),
+            Prompt::Filter => format!("/{}", self.filter),
+            Prompt::Scale(change, number) => format!("machines of {}: {number}", change.name),
+            Prompt::Confirm(change) => format!("{}? [y/N]", change.command()),
+            Prompt::None if self.said.is_empty() => HINT.to_owned(),
+            Prompt::None => self.said.clone(),
+        };
+        let title = if self.filter.is_empty() { title } else { format!("{title} with {:?}", self.filter) };
+        let mut lines: Vec<(&str, String)> = head.into_iter().map(|line| ("", line)).collect();
+        lines.extend([("", String::new()), ("\u{1b}[1m", title)]);
+        let style = |at| if chosen == Some(at) { "\u{1b}[7m" } else { "" };
+        lines.extend(body.into_iter().enumerate().map(|(at, line)| (style(at), line)));
+        lines.resize(rows.saturating_sub(1), ("", String::new()));
+        lines.push(("", last));
+        let plain = |char: char| if char.is_control() { ' ' } else { char };
+        let written = lines.iter().map(|(style, line)| {
+            format!("\u{1b}[2K{style}{}\u{1b}[m", line.chars().map(plain).take(columns).collect::<String>())
+        });
+        format!("\u{1b}[H{}", written.collect::<Vec<_>>().join("\r\n"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::keys;
+    use super::*;
+
+    fn rows(names: &[&str]) -> Vec<(String, Vec<String>)> {
+        names.iter().map(|name| ((*name).to_owned(), vec![(*name).to_owned()])).collect()
+    }
+
+    fn typed(screen: &mut Screen, text: &str) -> Option<Effect> {
+        keys::read(text.as_bytes()).into_iter().map(|key| screen.press(key)).last().flatten()
+    }
+
+    #[test]
+    fn a_change_is_about_the_thing_that_was_chosen_and_needs_a_yes() {
+        let mut screen = Screen { columns: &["name"], rows: rows(&["a", "db", "web"]), ..Screen::default() };
+        typed(&mut screen, "j");
+        screen.rows = rows(&["db", "new", "web"]);
+        assert_eq!(typed(&mut screen, "\x04"), None);
+        assert!(screen.draw(10, 80).ends_with("smartnode machine delete db? [y/N]\u{1b}[m"));
+        assert_eq!(typed(&mut screen, "\r"), None, "only y confirms");
+        assert_eq!(typed(&mut screen, "/WE\rs"), Some(Effect::Shell("web".into())));
+        assert_eq!((typed(&mut screen, ":svc\r"), screen.kind()), (Some(Effect::Read), "service"));
+        assert_eq!(typed(&mut screen, "\x04y"), None, "nothing is chosen in an empty list");
+        screen.rows = rows(&["web"]);
+        let Some(Effect::Change(change)) = typed(&mut screen, "s13\x7f\ry") else { panic!("no change") };
+        assert_eq!(change.command(), "smartnode service scale web=1");
+        assert_eq!(typed(&mut screen, ":q\r"), Some(Effect::Quit));
+    }
+
+    #[test]
+    fn the_choice_stays_in_view_in_a_terminal_of_any_size() {
+        let names: Vec<String> = (0..10_000).map(|number| format!("m{number}")).collect();
+        let all = rows(&names.iter().map(String::as_str).collect::<Vec<_>>());
+        let mut screen = Screen { columns: &["name"], rows: all, head: vec!["head".into(); 9], ..Screen::default() };
+        typed(&mut screen, "G");
+        let drawn = screen.draw(24, 80);
+        assert!(drawn.contains("\u{1b}[7mm9999") && drawn.lines().count() == 24, "{drawn}");
+        for size in 0..5 {
+            assert_eq!(screen.draw(size, size).lines().count(), size.max(1));
+        }
+    }
+
+    #[test]
+    fn a_log_follows_its_end_and_does_not_command_the_terminal() {
+        let mut screen = Screen { rows: rows(&["web"]), ..Screen::default() };
+        typed(&mut screen, "l");
+        screen.lines = (0..50).map(|number| format!("{number}: \u{1b}]0;title\u{7}\u{9b}2J")).collect();
+        let drawn = screen.draw(10, 80);
+        assert!(drawn.contains("49:  ]0;title  2J") && !drawn.contains("40:"), "{drawn}");
+        typed(&mut screen, "g");
+        assert!(screen.draw(10, 80).contains("K0: "));
+    }
+}

@@ -1,0 +1,138 @@
+//! `smartnode ui`: opens the console in a browser, logged in by a code that works once.
+//!
+//! Browsers do not accept the keys of a cluster's own certificates. For a port with such a one, this command listens at a
+//! loopback address and carries the browser's connections to the node. It adds no token to them.
+
+use std::io::Write;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::Args;
+use smartnode_api::client::{Address, Client, segment};
+use smartnode_api::failure::Class;
+use smartnode_api::types::SessionCode;
+use smartnode_settings::config::CA_FILE;
+use smartnode_settings::error::{CliError, Exit, Result};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+use super::output;
+use super::session::{Session, named_cas};
+use super::terminal::killed;
+
+/// The loopback port for browsers, if it is free.
+const PORT: u16 = 7422;
+/// Connections of browsers that are carried at once.
+const CONNECTIONS_MAX: usize = 256;
+
+/// `smartnode ui`.
+#[derive(Debug, Args)]
+pub struct UiArgs {
+    /// Only print the link, and open no browser
+    #[arg(long)]
+    print: bool,
+    /// Address at which browsers reach this same node, such as that of a proxy [default: the admin port's]
+    #[arg(long, value_name = "URL", value_parser = url)]
+    url: Option<String>,
+}
+
+fn url(text: &str) -> std::result::Result<String, &'static str> {
+    let is_url = text.starts_with("https://") || text.starts_with("http://");
+    is_url.then(|| text.trim_end_matches('/').to_owned()).ok_or("it begins with https:// or http://")
+}
+
+/// A client of the TCP port of the node that was asked. `told` is the address that the node has named.
+fn tcp_port(session: &Session, told: Option<&str>) -> Result<Client> {
+    if !matches!(session.client.address(), Address::Unix(_)) {
+        return Ok(session.client.another());
+    }
+    let none = || CliError::new(Exit::Conflict, "this node has no TCP admin port").hint("start it with --admin-listen");
+    let told = told.ok_or_else(none)?.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:");
+    match told.parse().map_err(|_| none())? {
+        address @ Address::Tls(_) => {
+            let data_dir = session.global.place.resolve()?.0;
+            let ca = session.global.ca.clone().unwrap_or_else(|| data_dir.join(CA_FILE));
+            Ok(Client::new(address, None).trusting(named_cas(&ca)?))
+        }
+        address => Ok(Client::new(address, None)),
+    }
+}
+
+/// Writes a page that leads to the link, for this user alone: all users of a host can read the arguments of programs.
+#[expect(clippy::disallowed_methods, reason = "writes a file for the user's browser")]
+fn leading_to(link: &str) -> std::io::Result<PathBuf> {
+    let directory = std::env::var_os("XDG_RUNTIME_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
+    let path = directory.join(format!("smartnode-ui-{}.html", output::now_ms()));
+    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+    let link = link.replace('&', "&amp;").replace('"', "&quot;");
+    writeln!(file, "<!doctype html><title>smartnode</title><meta http-equiv=\"refresh\" content=\"0;url={link}\">")?;
+    Ok(path)
+}
+
+/// Starts the user's browser, if this is a desktop.
+fn open(link: &str) -> bool {
+    let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    let of_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(is_set).then(|| "xdg-open".into());
+    let Some(program) = std::env::var_os("BROWSER").or(of_desktop) else { return false };
+    let Ok(page) = leading_to(link) else { return false };
+    Command::new(program).arg(page).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().is_ok()
+}
+
+/// Carries each connection to the node.
+async fn carry(listener: TcpListener, node: Client) -> Result<()> {
+    let (node, mut carried) = (Arc::new(node), JoinSet::new());
+    loop {
+        let ((mut browser, _), node) = (listener.accept().await?, node.clone());
+        while carried.try_join_next().is_some() {}
+        if carried.len() < CONNECTIONS_MAX {
+            // The page tells its user of a connection that fails.
+            carried.spawn(async move {
+                browser.set_nodelay(true)?;
+                tokio::io::copy_bidirectional(&mut browser, &mut node.tunnel().await?).await
+            });
+        }
+    }
+}
+
+/// `smartnode ui`.
+pub async fn run(session: &mut Session, args: UiArgs) -> Result<()> {
+    let made = session.client.send(Method::POST, "/v1/session/codes", &serde_json::json!({})).await;
+    let made: SessionCode = made.map_err(|failure| match failure.class {
+        Class::NotFound => CliError::new(Exit::Conflict, "the console needs smartnode 0.4 on the node that was asked")
+            .hint("upgrade that node, or ask another one with --admin"),
+        _ => failure.into(),
+    })?;
+    let (base, tunnel) = match args.url {
+        Some(url) => (url, None),
+        None => match tcp_port(session, made.address.as_deref())? {
+            node if node.trusts_cluster() => {
+                let bind = |port| TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+                let listener = if let Ok(listener) = bind(PORT).await { listener } else { bind(0).await? };
+                (format!("http://{}", listener.local_addr()?), Some((listener, node)))
+            }
+            node => (node.address().to_string(), None),
+        },
+    };
+    let tenant = session.global.tenant.as_deref().map(|tenant| format!("&tenant={}", segment(tenant)));
+    let link = format!("{base}/#/?code={}{}", made.code, tenant.unwrap_or_default());
+    output::print(&format!("{link}\n"))?;
+    let ttl = fabric::human::duration(Duration::from_millis(made.ttl_ms));
+    session.say(&format!("this link logs one browser in with your rights, within {ttl}"));
+    if (args.print || !open(&link))
+        && let Some(port) = base.strip_prefix("http://127.0.0.1:")
+    {
+        session.say(&format!("for a browser on another host, run there: ssh -N -L {port}:127.0.0.1:{port} THIS-HOST"));
+    }
+    let Some((listener, node)) = tunnel else { return Ok(()) };
+    session.say(&format!("the page reaches {} through this command: Ctrl-C ends that", node.address()));
+    tokio::select! {
+        biased;
+        () = killed() => Ok(()),
+        failed = carry(listener, node) => failed,
+    }
+}

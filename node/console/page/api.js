@@ -1,0 +1,61 @@
+// Requests to the node that has served the page, and the session in which they are made.
+// The key in the browser's storage is half of a session. It opens nothing without the cookie, which no script can read.
+
+const KEY = `session ${location.pathname.replace(/[^/]*$/, '').replace(/console\/$/, '')}`;
+let own = null; // where a browser has no storage
+export const kept = (name) => { try { return localStorage.getItem(name); } catch { return null; } };
+export const keep = (name, value) => { try { value ? localStorage.setItem(name, value) : localStorage.removeItem(name); } catch { /* see `own` */ } };
+export const key = () => kept(KEY) || own;
+export const node = { ahead: 0, onAnswer: () => {}, onSilence: () => {}, onLoggedOut: () => {} };
+
+const SILENT = { code: 'silent', detail: 'The node does not answer' };
+const PATIENCE = 10e3;
+
+// Resolves to the response, or rejects with a problem.
+export async function open(method, path, { body, headers, signal } = {}) {
+  const late = new AbortController(), timer = setTimeout(() => late.abort(), method === 'GET' ? PATIENCE : 130e3), shown = key();
+  const all = { 'Smartnode-Session': shown || '', ...body && { 'Content-Type': 'application/json' }, ...headers };
+  const asked = { method, headers: all, body: body && JSON.stringify(body), cache: 'no-store', signal: AbortSignal.any([late.signal, signal].filter(Boolean)) };
+  const response = await fetch(path, asked).catch(() => null).finally(() => clearTimeout(timer));
+  const problem = response?.ok ? null : await response?.json().catch(() => null);
+  if (!response?.ok && !problem?.code) { // no answer, or that of a proxy
+    if (!signal?.aborted) node.onSilence();
+    throw SILENT;
+  }
+  const ahead = Date.parse(response.headers.get('Date')) + 500 - Date.now();
+  node.ahead = Math.abs(ahead) > 2e3 ? ahead : 0;
+  node.onAnswer();
+  if (response.status === 401 && !headers?.Authorization && shown === key()) node.onLoggedOut(problem);
+  if (problem) throw problem;
+  return response;
+}
+
+export async function ask(method, path, options) {
+  const text = await (await open(method, path, options)).text().catch(() => { throw SILENT; });
+  return text ? JSON.parse(text) : {};
+}
+
+// Gives `take` the lines of a stream as they come.
+export async function follow(path, options, take) {
+  const reader = (await open('GET', path, options)).body.pipeThrough(new TextDecoderStream()).getReader();
+  take([]);
+  for (let rest = ''; ;) {
+    const { value, done } = await reader.read().catch(() => { throw SILENT; });
+    if (done) return;
+    const lines = (rest + value).split('\n');
+    rest = lines.pop();
+    take(lines);
+  }
+}
+
+export async function logIn(secret) {
+  if (/[^!-~]/.test(secret)) throw { detail: 'A token has no spaces or special characters: copy it again' };
+  keep(KEY, own = (await ask('POST', 'v1/session', { headers: { Authorization: `Bearer ${secret}` } })).key);
+}
+// Without its key the session is of no use, also if the node does not answer.
+export function logOut() {
+  ask('DELETE', 'v1/session').catch(() => {});
+  keep(KEY, own = null);
+}
+// All tabs of a browser share one session.
+export const onOtherLogin = (then) => addEventListener('storage', (e) => { if (e.key === KEY) { own = null; then(); } });

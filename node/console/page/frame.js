@@ -1,0 +1,75 @@
+// The whole page as a tree: the login, or the menu with the view of the address.
+import { S, T, bare, change, hitch, href, io, items, seesCluster, staleness, status } from './state.js';
+import { h, answer, command, empty, icon, mark, missing, page, told } from './parts.js';
+import { form } from './form.js';
+import { banner, overview } from './overview.js';
+import { events } from './events.js';
+import { machineList } from './machines.js';
+import * as apps from './apps.js';
+import * as domains from './domains.js';
+import * as images from './images.js';
+import * as machine from './machine.js';
+import * as networks from './networks.js';
+import * as nodes from './nodes.js';
+import * as people from './people.js';
+import * as projects from './projects.js';
+import * as secrets from './secrets.js';
+import * as services from './services.js';
+import * as volumes from './volumes.js';
+
+const PAGES = new Map(Object.entries({ // label, view, the kind of its troubles
+  overview: ['Overview', overview], machines: ['Machines', (name, tab) => (name ? machine.machine(name, tab) : machineList()), 'machine'],
+  services: ['Services', services.services, 'service'], projects: ['Projects', projects.projects], apps: ['Apps', apps.apps], volumes: ['Volumes', volumes.volumes, 'volume'],
+  networks: ['Networks', networks.networks], domains: ['Domains', domains.domains, 'certificate'], images: ['Images', images.images], secrets: ['Secrets', secrets.secrets],
+  nodes: ['Nodes', nodes.nodesPage, 'node'], events: ['Events', events], tenants: ['Tenants', people.tenants, 'tenant'], people: ['Members', people.people] }));
+export const FORMS = new Map([apps, domains, images, machine, networks, nodes, people, projects, secrets, services, volumes].flatMap((part) => Object.entries(part.forms)));
+export const pages = () => [...PAGES].filter(([kind]) => kind !== 'nodes' || seesCluster());
+
+function view() {
+  const [kind, ...rest] = S.path;
+  if (kind !== 'do' || !FORMS.has(rest[0])) return PAGES.get(kind)?.[1](...rest) || page('Not found', {}, empty('There is no such page', 'The menu has all of them.'));
+  S.form ||= { values: {} };
+  // A form that was sent stays as it was, also when its thing is gone.
+  const described = S.form.described = (S.form.sent && S.form.described) || FORMS.get(rest[0])(...rest.slice(1));
+  return described ? form(described) : page(rest[1] || 'New', {}, missing([...S.wanted.keys()].at(-1)));
+}
+
+function login() {
+  const onsubmit = (e) => { e.preventDefault(); io.logIn(S.login.token.trim()); };
+  return h('main.login', { key: 'login' }, h('div.page', page('Log in', { sub: S.form && 'What you have typed is kept.' }, S.login.problem && h('div', { role: 'alert' }, answer('warn', told(S.login.problem))),
+    h('form', { key: 'form', onsubmit }, h('div.field', h('label', { for: 'token' }, 'Token'),
+      h('input', { id: 'token', type: 'password', autocomplete: 'off', required: true, value: S.login.token, oninput: (e) => { S.login.token = e.target.value; } }),
+      h('p.note', 'The browser does not keep it.')), h('button.main', 'Log in')),
+    h('h2', 'Or from a terminal'), h('p.soft', 'On a node as root, or wherever you are logged in:'), command(bare('ui')))));
+}
+
+function side() {
+  const kinds = new Set((status()?.unwell || []).map((t) => t.kind)), tenants = (items('v1/tenants') || []).map((t) => t.name), isOld = S.lost || staleness() != null || hitch();
+  const onchange = (e) => io.go(href([PAGES.has(S.path[0]) ? S.path[0] : 'overview'], e.target.value));
+  return h('header.side', { key: 'side', class: S.menu ? 'open' : '' },
+    h('div.line.brand', h('img', { src: 'console/icon.svg', alt: '', width: 22 }), h('strong', 'smartnode'),
+      h('button.quiet.menu.end', { 'aria-expanded': String(S.menu), 'aria-label': 'Menu', onclick: () => change({ menu: !S.menu }) }, icon('menu'))),
+    tenants.some((name) => name !== S.tenant) && h('select', { key: 'tenant', 'aria-label': 'Tenant', onchange }, [...new Set([...tenants, S.tenant])].map((name) => h('option', { value: name, selected: name === S.tenant }, name))),
+    h('button.search', { key: 'search', onclick: () => io.palette() }, icon('search'), 'Search or do', h('kbd.end', 'Ctrl K')),
+    h('nav', { key: 'pages', 'aria-label': 'Pages' }, pages().map(([k, [label, , kind]]) => h('a', { href: href([k]), 'aria-current': k === S.path[0] ? 'page' : null }, icon(k), label,
+      kinds.has(kind) && h('span.end', mark('bad'), h('span.sr', 'needs attention'))))),
+    h('footer', { key: 'footer' }, h('div.line', mark(isOld ? 'unknown' : 'ok'), isOld ? 'Out of date' : status() ? `As ${status().node} sees it` : 'Up to date',
+      h('button.quiet.end', { 'aria-label': 'Dark or light', onclick: () => io.theme() }, icon('theme'))),
+    h('p', S.me.subject), h('div.line', S.me.role, h('button.quiet.end', { onclick: () => io.logOut() }, 'Log out'))));
+}
+
+export function frame() {
+  S.wanted = new Map();
+  S.wantedLog = null;
+  if (!S.me) return [S.me === null ? login() : h('p.page.soft.loading', 'Asking the node…')];
+  const body = view(), menu = side(), above = banner() || (hitch() && h('div', { key: 'hitch', role: 'status' }, answer('unknown', 'This page is not up to date. ', told(hitch()))));
+  return [h('button.skip', { key: 'skip', onclick: () => io.focusTitle() }, 'Skip to the content'), menu,
+    h('main', { key: 'main', onscroll: (e) => Math.abs(e.target.scrollTop - S.top) > 140 && change({ top: e.target.scrollTop }) },
+      h('div.page', { key: JSON.stringify([T(), S.path.slice(0, S.path[0] === 'do' ? 4 : 2)]) }, above, body), h('div.said', { key: 'said', role: 'status' }, S.said && h('p', S.said)))];
+}
+
+export function title() {
+  if (!S.me) return 'smartnode';
+  const count = status()?.unwell_count, name = S.path[0] === 'do' ? S.form?.described?.title : S.path[1] || PAGES.get(S.path[0])?.[0];
+  return `${S.lost || staleness() != null ? 'Out of date: ' : count ? `(${count}) ` : ''}${name ? `${name} · ` : ''}smartnode`;
+}

@@ -1,0 +1,128 @@
+// Keeps what the view wants up to date: reads it once, then follows the cluster's events.
+import { S, T, change, one, paged } from './state.js';
+import { ask, follow, node } from './api.js';
+import { stateOf } from './parts.js';
+
+const EVENTS_MAX = 500, LOG_LINES_MAX = 1000, LINE_MAX = 2000;
+const ONE_BY_ONE_MAX = 50; // machines that are asked for singly; for more, their list is read again
+const LOOKS = { busy: 1e3, unknown: 3e3, warn: 15e3, bad: 15e3 };
+const IDLE = 120e3; // after this long without a key or a click, figures are read a sixth as often
+let used = Date.now(), events = null, cursor = null, heard = 0;
+const touched = new Set(); // machines whose entries in the list are out of date
+for (const kind of ['keydown', 'pointerdown', 'pointermove']) addEventListener(kind, () => { used = Date.now(); }, { passive: true });
+
+export const clock = () => Date.now() + node.ahead;
+const machineList = () => paged(T('machines'));
+
+async function read(path, entry) {
+  Object.assign(entry, { busy: true, stale: false, asked: clock() });
+  if (path === machineList()) { touched.clear(); entry.singly = null; }
+  try {
+    let value = await ask('GET', path);
+    while (value.next_cursor) {
+      if (!entry.at) change(() => { entry.value = value; }); // the first part is shown at once
+      const more = await ask('GET', `${path}&cursor=${encodeURIComponent(value.next_cursor)}`);
+      value = { ...more, items: value.items.concat(more.items), unreachable: [...new Set([...value.unreachable, ...more.unreachable])] };
+    }
+    Object.assign(entry, { value, problem: null, at: clock() });
+  } catch (problem) { // the last answer stays, unless the thing is gone
+    Object.assign(entry, { problem }, [403, 404].includes(problem.status) ? { value: undefined } : { stale: true });
+  }
+  // What takes long is asked for less often.
+  change(() => Object.assign(entry, { busy: false, rest: clock() + (entry.stale && entry.problem ? 2e3 : Math.max(300, 4 * (clock() - entry.asked))) }));
+}
+
+// Reads single machines again, in place of their whole list.
+// Their states may change without an event, so those that are not at rest are asked for in turn.
+async function mend(entry, slow) {
+  const asked = entry.singly ||= new Map(), now = clock();
+  const isDue = (m) => now - (asked.get(m.name) ?? entry.asked) > slow * (LOOKS[stateOf(m)[0]] ?? Infinity);
+  const due = entry.value.items.filter(isDue).map((m) => m.name).sort((a, b) => (asked.get(a) ?? 0) - (asked.get(b) ?? 0)).slice(0, 10);
+  const names = [...new Set([...touched, ...due])];
+  entry.rest = now + 1e3;
+  if (!names.length) return;
+  due.forEach((name) => asked.set(name, now));
+  if (touched.size > ONE_BY_ONE_MAX) return void (entry.stale = true);
+  touched.clear();
+  entry.busy = true;
+  const answers = await Promise.all(names.map((name) => ask('GET', one('machines', name)).catch((problem) => (problem.status === 404 ? null : undefined))));
+  const all = new Map(entry.value.items.map((m) => [m.name, m]));
+  answers.forEach((m, i) => (m ? all.set(m.name, m) : m === null ? all.delete(names[i]) : touched.add(names[i])));
+  change(() => Object.assign(entry, { value: { ...entry.value, items: [...all.values()] }, busy: false, rest: clock() + 1e3 }));
+}
+
+// Marks as out of date what an event may have changed. What was read after it has it already.
+function outdate(event) {
+  for (const [path, entry] of S.known) {
+    const isOthers = event.tenant && path.startsWith('v1/tenants/') && path.split(/[/?]/)[2] !== event.tenant;
+    if (isOthers || path.includes('/history') || entry.asked > event.at_ms + 2e3) continue;
+    const isOfNode = /^node-|well/.test(event.kind), isOfMachine = /machine|^move-|labels|-disk$/.test(event.kind);
+    if (path !== machineList() || isOfNode) entry.stale = true;
+    else if (isOfMachine) touched.add(event.subject);
+  }
+}
+export const outdateAll = (but) => S.known.forEach((entry, path) => { entry.stale ||= path !== but; });
+export const leaveView = () => { outdateAll(machineList()); S.known.forEach((_, path) => S.known.size > 100 && path !== machineList() && S.known.delete(path)); };
+export function forget() {
+  S.known.clear();
+  S.events = [];
+  cursor = null;
+  events?.abort();
+}
+
+async function listen() {
+  const own = events = new AbortController();
+  heard = Date.now();
+  const take = (lines) => {
+    heard = Date.now();
+    S.deaf = null;
+    const found = lines.filter((line) => line.startsWith('data:')).map((line) => JSON.parse(line.slice(5)));
+    for (const event of found) {
+      if (!event.kind) throw event; // a problem
+      cursor = event.cursor;
+      outdate(event);
+    }
+    if (found.length) change({ events: [...found.reverse(), ...S.events].slice(0, EVENTS_MAX) });
+  };
+  await follow(cursor ? `v1/events?since=${cursor}` : 'v1/events?recent=200', { signal: own.signal }, take).catch((problem) => {
+    if (problem.code === 'expired-cursor') { cursor = null; S.events = []; outdateAll(); } else if (problem.status >= 429) change({ deaf: problem });
+  });
+  // If the node has gone, the next request finds that out.
+  if (!own.signal.aborted) outdateAll(machineList());
+  setTimeout(() => { events = null; }, own.signal.aborted ? 0 : S.deaf ? 15e3 : 2e3);
+}
+
+async function readLog({ path, key, whole }) {
+  const log = S.log = { key, lines: [], count: 0, stop: new AbortController() };
+  const take = (texts) => {
+    const lines = texts.filter(Boolean).map((text) => JSON.parse(text));
+    log.problem = lines.find((line) => line.code);
+    const found = lines.filter((line) => line.text?.toLowerCase().includes(whole)).slice(-LOG_LINES_MAX);
+    // Colours are left out.
+    const kept = found.map((line) => ({ ...line, number: log.count++, text: line.text.slice(0, LINE_MAX).replace(/\x1b\[[\d;]*m/g, '') }));
+    change(() => { log.lines = log.lines.concat(kept).sort((a, b) => a.at_ms - b.at_ms).slice(-LOG_LINES_MAX); log.isOpen = true; });
+  };
+  await follow(`${path}?follow=true${whole ? '' : '&tail=500'}`, { signal: log.stop.signal }, take).catch((problem) => { log.problem = problem; });
+  change(() => { log.isOver = clock(); });
+}
+
+// Called after each drawing, and every moment.
+export function keepUp() {
+  const isWatched = S.me && !document.hidden, now = clock(), slow = Date.now() - used > IDLE ? 6 : 1;
+  if (S.log && (S.log.key !== S.wantedLog?.key || !isWatched || (S.log.problem && now - S.log.isOver > 5e3))) {
+    S.log.stop.abort();
+    S.log = null;
+  }
+  // Nodes send a sign of life every 15 s. A browser opens six connections to a node, so a page holds one stream, and none in the background.
+  if (!isWatched || S.wantedLog || Date.now() - heard > 20e3) events?.abort();
+  if (!isWatched) return;
+  for (const [path, every] of S.wanted) {
+    if (!S.known.has(path)) S.known.set(path, { stale: true });
+    const entry = S.known.get(path);
+    if (entry.busy || entry.rest > now) continue;
+    if (entry.stale || now - entry.asked > every * slow) read(path, entry);
+    else if (path === machineList() && entry.value) mend(entry, slow);
+  }
+  if (!events && !S.wantedLog) listen();
+  if (S.wantedLog && !S.log) readLog(S.wantedLog);
+}

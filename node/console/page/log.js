@@ -1,0 +1,20 @@
+// The log of a machine, a service, a project or an app.
+import { S, change } from './state.js';
+import { h, action, answer, command, find, note, told } from './parts.js';
+import { date, many, time } from './words.js';
+
+// A line is built once.
+const row = (line) => (line.view ||= h('li', { key: line.number, class: line.stream }, h('time', { title: date(line.at_ms) }, time(line.at_ms)),
+  line.machine && h('b', line.machine), line.stream === 'stderr' && h('span.sr', 'stderr'), h('span', line.text)));
+
+// `of` names the machines whose lines are mixed: the log is read anew when they change.
+export function log(path, line, of = '') {
+  const text = S.find.toLowerCase(), whole = S.whole && text.includes(S.whole) ? S.whole : '';
+  S.wantedLog = { path, whole, key: JSON.stringify([path, whole, of]) };
+  const { lines = [], problem, isOpen, isOver } = S.log?.key === S.wantedLog.key ? S.log : {};
+  const found = lines.filter((l) => l.text.toLowerCase().includes(text));
+  return [h('div.line.tools', find('Search the log'), text && !whole && action('Search older lines, too', '', () => change({ whole: text })),
+    note(`${many(found.length, 'line')} of ${whole ? 'the whole log' : 'the newest ones'}${isOver ? '' : ', following'}`)),
+  problem && answer('unknown', told(problem)),
+  h('ol.log', { key: 'log', tabindex: 0, 'aria-label': 'Log' }, found.map(row), !found.length && h('li.soft', isOpen || isOver ? 'No lines.' : 'Asking…')), command(line)];
+}

@@ -1,0 +1,74 @@
+// Nodes: how full they are, and taking them out of service.
+import { T, bare, get, items, nodes, status, unreached, S } from './state.js';
+import { h, age, answer, cells, command, facts, joined, listing, mark, meter, missing, opens, page, section, state, stateOf, table, to, worstFirst } from './parts.js';
+import { move, sentences, simple, warning } from './form.js';
+import { plots } from './plots.js';
+import { bytes, capital, cores, many, sentence } from './words.js';
+
+const NODES_SHOWN_MAX = 48;
+const path = (name, rest = '') => `v1/nodes/${encodeURIComponent(name)}${rest}`;
+
+export function nodeState(n) {
+  if (n.liveness === 'down' || n.liveness === 'unknown') return n.absent_until_ms > S.now ? ['off', 'absent'] : [status()?.writable ? 'bad' : 'unknown', 'not reached'];
+  if (n.liveness === 'suspect') return ['warn', 'suspect'];
+  return n.draining && n.machines ? ['busy', 'draining'] : n.cordoned ? ['off', 'cordoned'] : ['ok', n.gossip?.raft === 'leader' ? 'leader' : n.role];
+}
+
+// Nodes tell their load and their free memory; of the disk, only what is guaranteed is known.
+function meters({ capacity: c, free: f, gossip: g }, labels = ['', '', '']) {
+  return [meter(labels[0], Math.min(1, g?.load_millis / 1000) * c.cpu_millis, c.cpu_millis, c.cpu_millis - f.cpu_millis, true),
+    meter(labels[1], Math.max(0, c.memory_bytes - g?.memory_available_bytes), c.memory_bytes, c.memory_bytes - f.memory_bytes)];
+}
+
+function box(n) {
+  const [tone, word] = nodeState(n), isOut = unreached().has(n.name), [running = 0, frozen = 0, stopped = 0, failed = 0] = n.gossip?.machines_by_state || [];
+  const some = (count, ...what) => Array(Math.min(count, 60)).fill(['A machine', ...what]);
+  const machines = isOut ? some(n.machines, 'unknown', 'not reached') : [some(failed, 'bad', 'failed'), some(frozen, 'warn', 'frozen'), some(running, 'ok', 'running'), some(stopped, 'off', 'stopped')].flat();
+  return h('div.node', { class: isOut ? 'stale' : '' }, h('div.line', mark(tone), to('nodes', n.name), h('span.end.note', `${word}, ${many(n.machines, 'machine')}`)),
+    meters(n, ['CPU', 'Memory']), machines.length > 0 && cells(machines));
+}
+
+export function zones(all) {
+  const shown = worstFirst(all, (n) => [nodeState(n)[0] === 'off' ? 'busy' : nodeState(n)[0]]).slice(0, NODES_SHOWN_MAX), names = [...new Set(shown.map((n) => n.zone))].sort();
+  return section('How full', h('span.line.key', h('i'), 'used', h('b'), 'guaranteed', h('u'), 'a machine'),
+    names.map((zone) => [names.some(Boolean) && h('h3.zone', zone || 'Without a zone'), h('div.zones', shown.filter((n) => n.zone === zone).map(box))]),
+    all.length > shown.length && h('p.note', `${shown.length} of ${all.length} nodes, those that are not well first.`));
+}
+
+function node(name) {
+  const n = get(path(name), 5e3), here = `${T('machines')}?node=${encodeURIComponent(name)}`, machines = items(here), use = plots(path(name));
+  if (!n) return page(name, { up: ['nodes'] }, missing(path(name)));
+  const wrong = (status()?.unwell || []).filter((t) => t.kind === 'node' && t.name === name), given = (k) => n.capacity[k] - n.free[k], out = unreached();
+  return page(name, { up: ['nodes'], mood: nodeState(n), sub: [`${capital(n.role)} at ${n.address}, ${n.liveness} for `, age(n.liveness_since_ms) || 'an unknown time'],
+    acts: [n.cordoned ? opens('Uncordon', 'operator', ['node-uncordon', name]) : opens('Cordon', 'operator', ['node-cordon', name]),
+      opens('Drain', 'operator', ['node-drain', name]), opens('Remove', 'operator', ['node-remove', name])] },
+  wrong.map((t) => answer('bad', sentence(t.reason), t.next && `. What helps: ${t.next}`)),
+  h('div.split', { key: 'split' }, h('div', use, section(`Machines of ${S.tenant}`, `${n.machines} of all tenants`, !machines ? missing(here) : machines.length
+    ? table('Machines', ['Machine', 'State', '#Memory'], worstFirst(machines, stateOf), (m) => [to('machines', m.name), state(...stateOf(m, out)), bytes(m.status.memory_bytes)]) : h('p.soft', 'None.'))),
+  h('div', section('Facts', null, facts([['Zone', n.zone], ['CPU', `${cores(given('cpu_millis'))} of ${cores(n.capacity.cpu_millis)} guaranteed`],
+    ['Memory', `${bytes(given('memory_bytes'))} of ${bytes(n.capacity.memory_bytes)} guaranteed`], ['Disk', bytes(n.capacity.disk_bytes)], ['In the ledger', n.gossip?.raft],
+    ['Version', n.gossip?.version], ['Labels', joined(Object.entries(n.labels).map((pair) => pair.join('=')))], ['Only copies', n.last_copies?.join(', ')]]), command(bare('node', 'inspect', name))))));
+}
+
+export function nodesPage(name) {
+  if (name) return node(name);
+  const all = nodes(5e3);
+  return listing('Nodes', { path: 'v1/nodes', list: all && worstFirst(all, nodeState), line: bare('node', 'list'), none: ['No nodes', 'This node does not know the cluster yet.'],
+    acts: opens('Balance', 'operator', ['node-balance']), heads: ['Node', 'State', 'Zone', 'Address', 'CPU', 'Memory', '#Machines', 'Version'],
+    row: (n) => [to('nodes', n.name), state(...nodeState(n)), n.zone, n.address, ...meters(n), n.machines, n.gossip?.version] },
+  h('section', h('h2', 'Another node'), h('p.soft', 'This prints the command by which a host joins.'), command(bare('token', 'create'))));
+}
+
+const moves = ({ moves: machines = [], volumes = [] }) => (machines.length + volumes.length
+  ? [machines.slice(0, 100).map(move), volumes.map((v) => (v.to ? sentences(`Volume ${v.volume}: ${v.from} → ${v.to}`) : warning(`Volume ${v.volume} stays: ${v.reason}`)))] : sentences('No machine has to move'));
+const verb = (word, intro, more) => (name) => simple(`${capital(word)} ${name}`, ['nodes', name], 'operator', ['POST', path(name, `/${word}`)], bare('node', word, name), { intro, ...more });
+
+export const forms = {
+  'node-cordon': verb('cordon', 'It gets no new machines. Those that it has stay.'),
+  'node-uncordon': verb('uncordon', 'It gets new machines again.'),
+  'node-drain': verb('drain', 'It gets no new machines, and those that it has move away.', { says: moves }),
+  'node-balance': () => simple('Balance the nodes', ['nodes'], 'operator', ['POST', 'v1/balance'], bare('node', 'balance'), { says: moves }),
+  'node-remove': (name) => ({ title: `Remove ${name}`, up: ['nodes'], role: 'operator', button: `Remove ${name}`, confirm: name, intro: 'Its certificate is void for good.',
+    fields: [{ id: 'force', label: 'Even if it has machines or only copies', check: true, help: 'What is on its disk alone is lost' }],
+    request: (v) => ['DELETE', path(name, v.force ? '?force=true' : '')], line: (v) => bare('node', 'remove', name, !!v.force && '--force') }),
+};

@@ -1,0 +1,69 @@
+// Compose projects: their services and versions, and deploying a file.
+import { S, T, cli, get, io, items, one } from './state.js';
+import { h, acts, age, answer, command, listing, missing, opens, page, section, state, table, tabs, to, told, worstFirst } from './parts.js';
+import { operation, plan } from './form.js';
+import { log } from './log.js';
+import { rollout, serviceHeads, serviceList, serviceRow, serviceState } from './services.js';
+import { Mistake, env, many } from './words.js';
+
+const WAIT = '?timeout_ms=600000';
+const newest = (p) => [...p.versions].sort((a, b) => b.number - a.number);
+
+function projectState({ operation: op, services }) {
+  const ready = services.filter((s) => s.ready >= s.wanted).length;
+  if (op?.state === 'running') return ['busy', 'changing'];
+  if (op?.state === 'failed') return ['bad', 'last change failed'];
+  return !services.length ? ['off', 'down'] : [ready < services.length ? 'warn' : 'ok', `${ready} of ${many(services.length, 'service')} ready`];
+}
+
+function project(name, tab = '') {
+  const path = one('projects', name), p = get(path, 10e3), all = serviceList();
+  if (!p) return page(name, { up: ['projects'] }, missing(path));
+  const own = worstFirst((all || []).filter((s) => s.spec.machine.labels?.project === name), serviceState), [last] = newest(p), op = p.operation;
+  if (projectState(p)[0] !== 'ok') get(path, 2e3);
+  const parts = () => [own.map(rollout), section('Services', null, table('Services', serviceHeads, own, serviceRow)),
+    section('Versions', null, table('Versions', ['Version', 'Made', 'By', 'State', ''], newest(p), (v) => [v.number, age(v.created_ms, ' ago'), v.made_by,
+      v.worked ? state('ok', 'has worked') : state('off', 'has not worked'), v !== last && acts(opens('Return to it', 'deployer', ['project-rollback', name, v.number]))]), command(cli('projects', name)))];
+  return page(name, { up: ['projects'], mood: projectState(p), sub: [`Compose project of ${many(p.services.length, 'service')}`, last && [', applied ', age(last.created_ms, ' ago'), ` by ${last.made_by}`]],
+    acts: [opens('Take down', 'member', ['project-down', name]), opens('New compose file', 'deployer', ['project-up', name], 'main')] },
+  op?.state === 'running' && section('Under way', null, operation(op)), op?.state === 'failed' && op.error && answer('bad', told(op.error)),
+  tabs(['projects', name], { '': 'Overview', log: 'Log' }, tab),
+  h('div', { key: `tab ${tab}` }, tab === 'log' ? log(`${path}/logs`, cli('logs', '--project-name', name, '--follow'), own.flatMap((s) => s.machines).filter((m) => m.state === 'running').map((m) => m.name)) : parts()));
+}
+
+export function projects(name, tab) {
+  if (name) return project(name, tab);
+  const all = items(T('projects'));
+  return listing('Projects', { path: T('projects'), list: all && worstFirst(all, projectState), line: cli('projects'), heads: ['Project', 'State', '#Version', 'Applied', 'By'],
+    acts: opens('Deploy a compose file', 'deployer', ['project-up'], 'main'), none: ['No projects yet', 'Drop a compose file on this page, or the folder that has it.', cli('up')],
+    row: (p, [last] = newest(p)) => [to('projects', p.name), state(...projectState(p)), last?.number, age(last?.created_ms, ' ago'), last?.made_by] });
+}
+
+const loss = { id: 'loss', label: 'Replace machines though data on their disks is lost', check: true };
+const planned = { role: 'deployer', says: plan, revision: (dry) => dry.revision, against: (dry, v) => dry.losses?.length > 0 && !v.loss && 'data would be lost' };
+const lossField = () => (S.form.rehearsal?.answer?.losses?.length || S.form.values.loss ? [loss] : []);
+const changes = (dry) => (dry?.changes || []).filter((c) => c.action !== 'keep').length;
+
+export const forms = {
+  'project-up'(known) {
+    const others = Object.keys(S.form.values.files || {});
+    const chooser = h('div.field', { key: 'choose' }, h('label', { for: 'choose' }, 'Files'), h('input', { id: 'choose', type: 'file', multiple: true, disabled: !!S.form.sent, onchange: (e) => io.take(e.target) }),
+      h('p.note', others.length ? `With ${many(others.length, 'file')}: ${others.slice(0, 8).join(', ')}` : 'Or drop the file, or its whole folder, on this page'));
+    return { ...planned, title: known ? `Deploy ${known}` : 'Deploy a compose file', up: known ? ['projects', known] : ['projects'], before: chooser, after: (v) => ['projects', v.name],
+      button: (v, dry) => (changes(dry) ? `Make ${many(changes(dry), 'change')}` : 'Deploy'),
+      fields: [{ id: 'name', label: 'Project', needed: true, start: known }, { id: 'compose', label: 'Compose file', needed: true, area: 16 },
+        { id: 'variables', label: 'Variables', area: 3, help: 'KEY=value, one a line, as in .env' }, { id: 'orphans', label: 'Delete services that the file does not have', check: true }, ...lossField()],
+      request(v) {
+        if (!/^[a-z0-9][a-z0-9_-]*$/.test(v.name)) throw new Mistake(`“${v.name}” is not the name of a project: use a-z, 0-9, - and _`);
+        return ['PUT', one('projects', v.name, WAIT), { source: { compose: v.compose, files: v.files, variables: Object.fromEntries(env(v.variables)) },
+          options: { wait: true, remove_orphans: !!v.orphans, accept_loss: !!v.loss } }];
+      },
+      line: (v) => cli('up', '--project-name', v.name, !!v.file && ['--file', v.file], !!v.orphans && '--remove-orphans', '--wait', !!v.loss && '--yes') };
+  },
+  'project-rollback': (name, version) => ({ ...planned, title: `Return ${name} to version ${version}`, up: ['projects', name], fields: lossField(), button: `Return to version ${version}`,
+    request: (v) => ['POST', one('projects', name, `/rollback${WAIT}`), { to: +version, options: { wait: true, accept_loss: !!v.loss } }],
+    line: (v) => cli('up', '--project-name', name, `--rollback=${version}`, '--wait', !!v.loss && '--yes') }),
+  'project-down': (name) => ({ ...planned, against: null, role: 'member', title: `Take ${name} down`, up: ['projects'], button: `Take ${name} down`, confirm: name,
+    fields: [{ id: 'volumes', label: 'Delete its volumes, too', check: true }],
+    request: (v) => ['POST', one('projects', name, `/down${WAIT}`), { volumes: !!v.volumes }], line: (v) => cli('down', '--project-name', name, !!v.volumes && '--volumes') }),
+};

@@ -1,0 +1,64 @@
+// What the page knows. Views read it and say what they want; live.js fetches that. Handlers change it through change().
+import { quote } from './words.js';
+
+export const S = {
+  me: undefined, // the answer of whoami; null when nobody is logged in
+  now: 0, // by the node's clock
+  tenant: 'default', path: ['overview'],
+  known: new Map(), // by path: { value, problem, at }
+  wanted: new Map(), // by the view that was drawn last: path and how often, milliseconds
+  events: [], // the newest first
+  lost: null, // since when the node does not answer
+  deaf: null, // why it refuses to send events
+  login: { token: '', problem: null }, form: null, log: null, wantedLog: null,
+  menu: false, said: '', find: '', only: 'all', sort: 'state', up: true, row: 0, top: 0, height: 900, narrow: false,
+  hover: null, since: '1h', whole: '', program: '', reader: false, trace: {},
+};
+// Effects that handlers ask for. app.js fills it.
+export const io = {};
+export function change(what) {
+  typeof what === 'function' ? what(S) : Object.assign(S, what);
+  io.draw?.();
+}
+export const say = (said) => () => change({ said });
+
+export const T = (rest = '') => `v1/tenants/${encodeURIComponent(S.tenant)}${rest && '/'}${rest}`;
+export const one = (kind, name, rest = '') => T(`${kind}/${encodeURIComponent(name)}${rest}`);
+export const paged = (path) => `${path}${path.includes('?') ? '&' : '?'}limit=1000`;
+// The last answer at a path. Events renew it; `every` is for figures that change without any.
+export function get(path, every = Infinity) {
+  S.wanted.set(path, Math.min(every, S.wanted.get(path) ?? Infinity));
+  return S.known.get(path)?.value;
+}
+export const items = (path, every) => get(paged(path), every)?.items;
+
+export const seesCluster = () => !S.me.tenant;
+export const status = () => (seesCluster() ? get('v1/status', 5e3) : undefined);
+export const nodes = (every) => (seesCluster() ? items('v1/nodes', every) : undefined);
+export const ownTenant = () => get(T(), seesCluster() ? Infinity : 5e3);
+
+// How old this node's knowledge is, if that is worth saying.
+export function staleness() {
+  const answer = status() || (!seesCluster() && ownTenant());
+  return answer && (answer.staleness_ms > 5e3 || status()?.writable === false) ? answer.staleness_ms : null;
+}
+// The problem for which something in view is not renewed, though the node answers.
+export const hitch = () => S.deaf || [...S.wanted.keys()].map((path) => S.known.get(path)).find((entry) => entry?.value && entry.problem?.status >= 429)?.problem;
+// The names of nodes that this one does not reach.
+export const unreached = () => new Set([...(nodes() || []).filter((n) => ['down', 'unknown'].includes(n.liveness)).map((n) => n.name), ...status()?.unreachable || []]);
+
+const ROLES = ['auditor', 'viewer', 'deployer', 'member', 'admin', 'operator'];
+export const may = (role) => ROLES.indexOf(S.me.role || 'operator') >= ROLES.indexOf(role);
+// Why something that needs this role cannot be done now, if so.
+export function refusal(role = 'viewer') {
+  if (!may(role)) return `it needs the role ${role}, and yours is ${S.me.role}`;
+  if (S.lost) return 'the node does not answer';
+  if (staleness() == null) return undefined;
+  const { node, voters = [] } = status() || {}, up = voters.filter((v) => v.alive).length, need = (voters.length >> 1) + 1;
+  return node && up < need ? `${node} reaches ${up} of ${voters.length} voters, and a change needs ${need}` : 'this node hears no leader of the cluster';
+}
+
+export const href = (path, tenant = S.tenant) => `#/${path.map(encodeURIComponent).join('/')}?tenant=${encodeURIComponent(tenant)}`;
+// A command about the cluster, and one about this tenant.
+export const bare = (...words) => ['smartnode', ...words.flat(Infinity)].filter((w) => w != null && w !== false).map(quote).join(' ');
+export const cli = (...words) => bare(S.tenant !== 'default' && ['--tenant', S.tenant], words);

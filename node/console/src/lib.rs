@@ -1,0 +1,107 @@
+//! The files of the web console, which are part of the program. They are plain modules, and no step builds them.
+//!
+//! The console is a client of the admin API like any other: nothing here knows the cluster. `page/app.js` joins the browser
+//! with the views, which are functions from what the page knows to a tree.
+
+use std::io::Write;
+use std::sync::LazyLock;
+
+use axum::body::Body;
+use axum::http::header::*;
+use axum::http::{HeaderMap, Response, StatusCode};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+
+macro_rules! files {
+    ($($name:literal)*) => { &[$(($name, include_str!(concat!("../page/", $name)))),*] };
+}
+
+/// The modules that the first view loads.
+const MODULES: &[(&str, &str)] = files!(
+    "api.js" "app.js" "apps.js" "dom.js" "domains.js" "events.js" "files.js" "form.js" "frame.js" "images.js" "live.js"
+    "log.js" "machine.js" "machines.js" "networks.js" "nodes.js" "overview.js" "palette.js" "parts.js" "people.js" "plots.js"
+    "projects.js" "secrets.js" "send.js" "services.js" "spec.js" "state.js" "volumes.js" "words.js"
+);
+/// Its other files.
+const LOOKS: &[(&str, &str)] = files!("icon.svg" "style.css");
+/// The terminal's files. xterm.js is version 6.0.0, and its addon 0.11.0.
+const TERMINAL: &[(&str, &str)] = &[
+    ("terminal.html", include_str!("../page/terminal.html")),
+    ("terminal.js", include_str!("../page/terminal.js")),
+    ("xterm.css", include_str!("../../../third_party/xterm/xterm.css")),
+    ("xterm.js", include_str!("../../../third_party/xterm/xterm.mjs")),
+    ("xterm-fit.js", include_str!("../../../third_party/xterm/addon-fit.mjs")),
+];
+
+/// A page loads and asks nothing but its own origin, makes no markup of text, and is in no other page's frame.
+const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+                      require-trusted-types-for 'script'";
+/// xterm.js writes styles.
+const TERMINAL_POLICY: &str =
+    "default-src 'self'; style-src 'self' 'unsafe-inline'; base-uri 'none'; form-action 'none'; frame-ancestors 'self'";
+
+/// A file as it is served.
+struct File {
+    path: String,
+    text: &'static str,
+    packed: Vec<u8>,
+    tag: String,
+}
+
+impl File {
+    fn new(path: String, text: &'static str) -> Self {
+        let mut packer = GzEncoder::new(Vec::new(), Compression::default());
+        // Writes to memory do not fail.
+        let packed = packer.write_all(text.as_bytes()).and_then(|()| packer.finish()).unwrap_or_default();
+        File { path, text, packed, tag: format!("W/\"{}\"", &blake3::hash(text.as_bytes()).to_hex()[..16]) }
+    }
+
+    fn kind(&self) -> &'static str {
+        match self.path.rsplit('.').next() {
+            Some("js") => "text/javascript; charset=utf-8",
+            Some("css") => "text/css; charset=utf-8",
+            Some("svg") => "image/svg+xml",
+            _ => "text/html; charset=utf-8",
+        }
+    }
+}
+
+fn below((name, text): &(&str, &'static str)) -> File {
+    File::new(format!("/console/{name}"), text)
+}
+
+/// The files of the first view. The page names all modules, so that a browser need not find one after the other.
+static FIRST: LazyLock<Vec<File>> = LazyLock::new(|| {
+    let links = MODULES.iter().map(|(name, _)| format!("<link rel=\"modulepreload\" href=\"console/{name}\">"));
+    let page = include_str!("../page/index.html").replace("<!-- modules -->", &links.collect::<Vec<_>>().join("\n"));
+    MODULES.iter().chain(LOOKS).map(below).chain([File::new("/".to_owned(), page.leak())]).collect()
+});
+static OF_TERMINAL: LazyLock<Vec<File>> = LazyLock::new(|| TERMINAL.iter().map(below).collect());
+
+/// The answer to a `GET` of a file of the console; none for other paths.
+pub fn answer(path: &str, headers: &HeaderMap) -> Option<Response<Body>> {
+    if path != "/" && !path.starts_with("/console/") {
+        return None;
+    }
+    let is_it = |file: &&File| file.path == path;
+    let file = FIRST.iter().find(is_it).or_else(|| OF_TERMINAL.iter().find(is_it))?;
+    let has = |name, word: &str| headers.get(name).is_some_and(|it| it.to_str().is_ok_and(|it| it.contains(word)));
+    let head = Response::builder()
+        .header(CONTENT_TYPE, file.kind())
+        .header(CONTENT_SECURITY_POLICY, if path == "/console/terminal.html" { TERMINAL_POLICY } else { POLICY })
+        .header(X_CONTENT_TYPE_OPTIONS, "nosniff")
+        .header(REFERRER_POLICY, "same-origin")
+        // After an upgrade no browser may mix old modules with new ones.
+        .header(CACHE_CONTROL, "no-cache")
+        .header(ETAG, &file.tag)
+        .header(VARY, "Accept-Encoding");
+    let response = match (has(IF_NONE_MATCH, &file.tag), has(ACCEPT_ENCODING, "gzip")) {
+        (true, _) => head.status(StatusCode::NOT_MODIFIED).body(Body::empty()),
+        (_, true) => head.header(CONTENT_ENCODING, "gzip").body(file.packed.as_slice().into()),
+        _ => head.body(file.text.into()),
+    };
+    response.ok()
+}
+
+#[cfg(test)]
+mod tests;

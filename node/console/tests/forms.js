@@ -1,0 +1,49 @@
+// A form that changes a service: what it sends, and when it refuses to.
+import { S, io } from './state.js';
+import { all, check, draw, healthy, same, text, visit } from './samples.js';
+
+let service, sent;
+const answers = (path, value) => {
+  healthy(path, value);
+  if (path.endsWith('/services/web')) service = Object.assign(value, { revision: 4, wanted: 2, spec: { replicas: 2, machine: { image: 'a', cpu_millis: 100, memory_bytes: 1 << 26, env: { KEY: 'two\nlines', OLD: '1' } } } });
+};
+const main = () => all(draw(1, answers)).find((it) => it.tag === 'button' && /Replace|Change now/.test(text(it)));
+const checked = () => { draw(1, answers); S.form.rehearsal = { key: S.form.request.key, answer: { changes: { at_once: [], by_replacement: ['env'] } } }; };
+io.send = (revision) => { sent = revision; };
+
+visit(['do', 'service-change', 'web']);
+draw(1, answers);
+same(S.form.request, undefined);
+
+// Only what was changed is sent.
+S.form.values.env = `${S.form.before.env.replace('OLD=1', '')}\nNEW=it's`;
+checked();
+same(S.form.request.body, { spec: { machine: { env: { NEW: "it's", OLD: null } } } });
+check(text(draw(1, answers)).includes("smartnode service update web --env 'NEW=it'\\''s' --remove-env OLD"), 'the command');
+main().props.onclick();
+same([text(main()), sent], ['Replace 2 machines', 4]);
+
+// The dry run of other values counts for nothing.
+S.form.values.memory = '1g';
+same(main().props.title, 'the change is not checked yet');
+S.form.values.memory = '1 GB';
+check(main().props.title.includes('is not a size'), 'a mistake is named');
+delete S.form.values.memory;
+
+// Somebody else scales it.
+service.spec.replicas = 5;
+service.revision = 9;
+checked();
+same(main().props.title, 'somebody else has changed it');
+all(draw(1, answers)).find((it) => it.tag === 'button' && text(it) === 'Go on from there').props.onclick();
+main().props.onclick();
+same([sent, S.form.request.body.spec.replicas], [9, undefined]);
+
+// The session ends, and the node loses its majority.
+S.me = null;
+check(text(draw(1)).includes('What you have typed is kept'), 'the login');
+S.me = { subject: 'token', role: 'viewer', tenant: 'default' };
+same(main().props.title, 'it needs the role deployer, and yours is viewer');
+S.me = { subject: 'root@n1', role: 'operator' };
+Object.assign(S.known.get('v1/status').value, { writable: false, node: 'n1', voters: [{ alive: true }, { alive: false }, { alive: false }] });
+same(main().props.title, 'n1 reaches 1 of 3 voters, and a change needs 2');

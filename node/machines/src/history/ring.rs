@@ -1,0 +1,152 @@
+//! The figures of one subject over time, in three resolutions. Pure.
+
+use std::collections::VecDeque;
+
+/// Time between two samples, milliseconds.
+pub const STEP_MS: u64 = 10_000;
+/// Each resolution: samples in one of its points, and the number of its points. An hour, a day and a week.
+const TIERS: [(u64, usize); 3] = [(1, 360), (30, 288), (360, 168)];
+/// A clock that is set back by more samples than these begins a new history. Until then, samples are dropped.
+const SET_BACK_MAX: u64 = 6;
+
+/// Thousandths of a core, bytes of memory, bytes a second of disks and of networks, requests in a thousand seconds.
+pub type Figures = [u64; 5];
+
+/// A part of time in one resolution.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Span {
+    /// Index of the resolution, the finest first.
+    pub tier: u8,
+    /// Numbers of its first and its last sample, counted from 1970.
+    pub samples: (u64, u64),
+}
+
+impl Span {
+    /// The finest one that reaches from `from_ms` to the last sample that nodes have taken by `now_ms`, or the longest one.
+    pub fn until(from_ms: u64, now_ms: u64) -> Self {
+        // Nodes get a second to take their sample.
+        let last = (now_ms.saturating_sub(1_000) / STEP_MS).saturating_sub(1);
+        let first = (from_ms / STEP_MS).min(last);
+        let reaches = |(samples, points): &(u64, usize)| last - first <= samples * *points as u64;
+        Span { tier: TIERS.iter().position(reaches).unwrap_or(TIERS.len() - 1) as u8, samples: (first, last) }
+    }
+
+    fn tier(self) -> usize {
+        usize::from(self.tier).min(TIERS.len() - 1)
+    }
+
+    /// The time of one point, milliseconds.
+    pub fn step_ms(self) -> u64 {
+        TIERS[self.tier()].0 * STEP_MS
+    }
+
+    /// The numbers of its points: never more than a ring has.
+    pub fn points(self) -> std::ops::RangeInclusive<u64> {
+        let ((samples, points), (first, last)) = (TIERS[self.tier()], self.samples);
+        (first / samples).max((last / samples).saturating_sub(points as u64 - 1))..=last / samples
+    }
+}
+
+/// Sums of samples, the newest last. Times without any are none.
+#[derive(Debug, Default)]
+struct Tier {
+    sums: VecDeque<Option<[f32; 5]>>,
+    /// The number of the newest one.
+    newest: u64,
+}
+
+/// The history of one subject.
+#[derive(Debug, Default)]
+pub struct Ring([Tier; 3]);
+
+impl Ring {
+    /// The number of its newest sample.
+    pub fn newest(&self) -> u64 {
+        self.0[0].newest
+    }
+
+    /// Adds the sample with this number.
+    pub fn add(&mut self, sample: u64, figures: Figures) {
+        if sample.saturating_add(SET_BACK_MAX) < self.newest() {
+            *self = Ring::default();
+        } else if sample <= self.newest() {
+            return;
+        }
+        for (Tier { sums, newest }, (samples, points)) in self.0.iter_mut().zip(TIERS) {
+            let passed = sample / samples - *newest;
+            if passed >= points as u64 || sums.is_empty() {
+                *sums = [None].into();
+            } else {
+                sums.drain(..(sums.len() + passed as usize).saturating_sub(points));
+                sums.extend((0..passed).map(|_| None));
+            }
+            *newest = sample / samples;
+            let Some(point) = sums.back_mut() else { continue };
+            point.get_or_insert_default().iter_mut().zip(figures).for_each(|(sum, figure)| *sum += figure as f32);
+        }
+    }
+
+    /// The known points of a span by their numbers. Each is the average over its whole time, in which a missing sample counts
+    /// as nothing: so the points of several nodes add up, also for a machine that has moved in that time.
+    pub fn read(&self, span: Span) -> Vec<(u64, Figures)> {
+        let (Tier { sums, newest }, (samples, _)) = (&self.0[span.tier()], TIERS[span.tier()]);
+        let average = |point: u64| {
+            let sum = (*sums.get(sums.len().checked_sub(usize::try_from(newest.checked_sub(point)?).ok()? + 1)?)?)?;
+            // The last point is not over yet.
+            let passed = span.samples.1.max(self.newest()).saturating_sub(point * samples).min(samples - 1) + 1;
+            Some((point, sum.map(|sum| (f64::from(sum) / passed as f64).round() as u64)))
+        };
+        span.points().filter_map(average).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A sample at the beginning of an hour.
+    const BEGIN: u64 = 360 * 500_000;
+
+    fn cpu(ring: &Ring, tier: u8, last: u64) -> Vec<u64> {
+        ring.read(Span { tier, samples: (0, last) }).into_iter().map(|(_, figures)| figures[0]).collect()
+    }
+
+    #[test]
+    fn longer_spans_have_averages_and_nothing_grows_after_a_week() {
+        let (mut ring, last) = (Ring::default(), BEGIN + 8 * 8640 + 14);
+        (BEGIN..=last).for_each(|sample| ring.add(sample, [sample % 2 * 300, 0, 0, 0, 0]));
+        assert_eq!(ring.0.each_ref().map(|tier| tier.sums.len()), [360, 288, 168]);
+        assert_eq!(cpu(&ring, 0, last)[357..], [0, 300, 0]);
+        assert_eq!(cpu(&ring, 1, last)[286..], [150, 140], "the last point has 15 samples");
+        assert_eq!(cpu(&ring, 2, last).len(), 168);
+    }
+
+    #[test]
+    fn the_points_of_two_nodes_add_up_for_a_machine_that_has_moved() {
+        let (mut left, mut reached) = (Ring::default(), Ring::default());
+        (BEGIN..BEGIN + 10).for_each(|sample| left.add(sample, [900; 5]));
+        (BEGIN + 10..BEGIN + 30).for_each(|sample| reached.add(sample, [900; 5]));
+        assert_eq!([cpu(&left, 1, BEGIN + 29), cpu(&reached, 1, BEGIN + 29)], [[300], [600]]);
+    }
+
+    #[test]
+    fn gaps_stay_unknown_and_clocks_may_jump() {
+        let mut ring = Ring::default();
+        for (sample, figure) in [(BEGIN, 1), (BEGIN + 3, 2), (BEGIN + 1, 9)] {
+            ring.add(sample, [figure; 5]);
+        }
+        assert_eq!(ring.read(Span { tier: 0, samples: (BEGIN, BEGIN + 9) }), [(BEGIN, [1; 5]), (BEGIN + 3, [2; 5])]);
+        ring.add(BEGIN * 2, [3; 5]);
+        ring.add(BEGIN, [4; 5]);
+        assert_eq!(cpu(&ring, 0, BEGIN), [4]);
+        assert!(ring.read(Span { tier: 200, samples: (0, u64::MAX) }).is_empty());
+    }
+
+    #[test]
+    fn a_span_has_the_finest_resolution_that_reaches_its_beginning() {
+        let (now_ms, hour) = (BEGIN * STEP_MS + 5_000, 3_600_000);
+        let step = |ago: u64| Span::until(now_ms - ago, now_ms).step_ms();
+        assert_eq!([0, hour, 2 * hour, 24 * hour, 1000 * hour].map(step), [10_000, 10_000, 300_000, 300_000, hour]);
+        assert_eq!(Span::until(0, now_ms).points().count(), 168);
+    }
+}

@@ -1,0 +1,61 @@
+//! Reads what a machine has used so far: from its control group, and from the counters of its processes and its network.
+#![expect(clippy::disallowed_methods, reason = "reads /proc, below the runtime's seam")]
+
+use std::fs::File;
+use std::io::Read;
+
+use crate::Meters;
+use crate::cgroup::Group;
+
+/// Processes of a machine whose use of disks is read, the oldest first. That of others counts when they end, for their parents.
+const PROCESSES_MAX: usize = 64;
+/// Bytes that are read of a file: a machine may make many interfaces.
+const FILE_BYTES_MAX: u64 = 16 << 10;
+
+/// The meters of the machine in a group.
+pub fn of(group: &dyn Group) -> Meters {
+    let (usage, mut processes) = (group.usage(), group.processes());
+    processes.sort_unstable();
+    let read = |pid: &u32, name: &str| {
+        let mut text = String::new();
+        // The process may have ended.
+        let _ = File::open(format!("/proc/{pid}/{name}")).map(|it| it.take(FILE_BYTES_MAX).read_to_string(&mut text));
+        text
+    };
+    Meters {
+        cpu_micros: usage.cpu_micros,
+        memory_bytes: usage.memory_bytes,
+        disk_bytes: processes.iter().take(PROCESSES_MAX).map(|pid| disk_bytes(&read(pid, "io"))).sum(),
+        network_bytes: processes.first().map_or(0, |pid| network_bytes(&read(pid, "net/dev"))),
+    }
+}
+
+/// Bytes that a process has read from disks and written to them, by `/proc/PID/io`.
+fn disk_bytes(text: &str) -> u64 {
+    let counts = text.lines().filter_map(|line| line.split_once(": "));
+    counts.filter(|(key, _)| matches!(*key, "read_bytes" | "write_bytes")).flat_map(|(_, n)| n.parse::<u64>()).sum()
+}
+
+/// Bytes that were received and sent, by `/proc/PID/net/dev`. Published ports lead to the loopback interface, which counts each
+/// byte in both directions.
+fn network_bytes(text: &str) -> u64 {
+    let of = |(name, counts): (&str, &str)| {
+        let count = |at: usize| counts.split_whitespace().nth(at).and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
+        count(0).saturating_add(if name.trim() == "lo" { 0 } else { count(8) })
+    };
+    text.lines().filter_map(|line| line.split_once(':')).map(of).fold(0, u64::saturating_add)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_are_read_as_the_kernel_writes_them() {
+        assert_eq!(disk_bytes("rchar: 900\nread_bytes: 4096\nwrite_bytes: 512\ncancelled_write_bytes: 7\n"), 4_608);
+        let interfaces = "Inter-|   Receive |  Transmit\n face |bytes packets|bytes\n    \
+            lo:     100 1 0 0 0 0 0 0      100 1 0 0 0 0 0 0\n  eth0:20 1 0 0 0 0 0 0 3 1 0 0 0 0 0 0\n";
+        assert_eq!(network_bytes(interfaces), 123);
+        assert_eq!((disk_bytes(""), network_bytes("x:")), (0, 0));
+    }
+}
