@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo test test-all proofs test-api test-guests bench bench-overlay peers build package test-package sim swarm mutants fmt setup tools clean
+.PHONY: help demo test test-all proofs test-console test-api test-guests bench bench-overlay peers build package test-package sim swarm mutants fmt setup tools browser clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -9,14 +9,17 @@ demo: setup ## build, then a throw-away fabric of three nodes: join, run, fail o
 	cargo build --release --locked -p smartnode
 	target/release/smartnode demo
 
-test: setup tools ## formatting, lints, licences, all tests, the simulator's determinism check and a short swarm
+test: setup tools browser ## formatting, lints, licences, all tests, the simulator's determinism check and a short swarm
 	./scripts/test
 
 test-all: export SMARTNODE_TEST_ALL = 1
 test-all: test ## the same, with all that its longest tests can do
 
-proofs: setup tools ## databases and a shop that lose their hosts, images and runtimes of others: minutes each; ONLY=name for one (root)
+proofs: setup tools browser ## databases and a shop that lose their hosts, images and runtimes of others: minutes each; ONLY=name for one (root)
 	./scripts/proofs $(ONLY)
+
+test-console: setup tools browser ## the console in Chromium, through deaths and partitions (root); SCREENS=1 writes the pictures of docs/console.md
+	$(if $(SCREENS),SMARTNODE_WRITE_SCREENS=1) ./scripts/test-console
 
 test-guests: setup ## what becomes of machines when hosts reboot, lose power, are cloned (root; some minutes); ONLY=name for one story
 	@./scripts/setup guests
@@ -25,7 +28,7 @@ test-guests: setup ## what becomes of machines when hosts reboot, lose power, ar
 test-api: setup ## compares the admin API with its description, by schemathesis (root)
 	./scripts/test-api
 
-bench: setup peers ## figures beside those of etcd, serf, LXD and podman; ROW=name for one row, RECORD=1 writes docs/figures.md
+bench: setup peers browser ## figures beside those of etcd, serf, LXD and podman; ROW=name for one row, RECORD=1 writes docs/figures.md
 	cargo build --release --locked -p smartnode
 	cargo build --profile swarm --locked -p smartnode-sim
 	cargo bench --locked -p smartnode-tests --bench fabric -- $(ROW) $(if $(RECORD),--record)
@@ -67,6 +70,9 @@ peers:
 
 tools:
 	@./scripts/setup tools
+
+browser:
+	@./scripts/setup browser
 
 clean: ## remove what was built
 	cargo clean

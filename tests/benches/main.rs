@@ -7,6 +7,7 @@
 #![expect(clippy::disallowed_methods, clippy::print_stdout, reason = "measures real processes and prints a table")]
 
 mod apps;
+mod console;
 mod deaths;
 mod door;
 mod idle;
@@ -16,12 +17,14 @@ mod ledger;
 mod load;
 mod machines;
 mod moves;
+mod neighbour;
 mod nodes;
 mod overlay;
 mod peers;
 mod pool;
 mod simulator;
 mod slow;
+mod tenants;
 mod volumes;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -70,6 +73,10 @@ const MEASURES: &[(&str, Measure)] = &[
     ("door", door::requests),
     ("app", apps::rows),
     ("app-many", apps::many),
+    ("deploy", tenants::deployments),
+    ("token", tenants::tokens),
+    ("console", console::rows),
+    ("neighbour", neighbour::story),
     ("idle", idle::idle),
     ("busy", idle::busy),
     ("slow", slow::writes),

@@ -8,6 +8,7 @@
 //!
 //! Every wait goes through [`poll::until`]: a condition and a deadline, never a plain sleep.
 
+pub mod browser;
 pub mod bucket;
 mod cluster;
 pub mod code;

@@ -168,6 +168,27 @@ fn copies_keep_to_the_machine(cluster: &Cluster, at: usize) {
     assert_eq!(fs::read_link(back.join("out")).unwrap(), outside);
 }
 
+fn the_overview_leads_to_logs_shells_and_changes(cluster: &Cluster, at: usize) {
+    let person = Person::new(30, 140);
+    let mut top = person.starts(cluster.lab.client(at, &["top"]));
+    person.sees("2 of 2 nodes alive");
+    person.types("/web\rl");
+    person.sees("run 0");
+    person.types("qs");
+    person.asks("echo $((6 * 7))-times\r", "42-times");
+    person.seen.borrow_mut().clear();
+    person.types("exit\r");
+    person.sees("machines (");
+    person.types(":no\rc");
+    person.sees("smartnode node cordon n1? [y/N]");
+    person.types("y");
+    person.sees("asked: smartnode node cordon n1");
+    person.types("q");
+    assert_eq!(person.left_by(&mut top), Some(0));
+    assert_eq!(cluster.cli(at, &["node", "inspect", "n1", "-o", "json"]).ok().json()["cordoned"], true);
+    cluster.cli(at, &["node", "uncordon", "n1"]).ok();
+}
+
 #[test]
 #[ignore = "needs root and namespaces"]
 fn hands_reach_into_machines_from_another_node() {
@@ -177,6 +198,7 @@ fn hands_reach_into_machines_from_another_node() {
     let home = owner(&cluster.create(0, "web", &[], RUNS)).expect("it has a node");
     let other = cluster.other_than(&[home]);
     a_terminal_is_the_persons_own(&cluster, other);
+    the_overview_leads_to_logs_shells_and_changes(&cluster, other);
     a_console_is_left_and_its_program_stays(&cluster, other, home);
     a_log_goes_with_its_machine(&cluster, other, home);
     // Repeated after a move.

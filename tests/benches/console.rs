@@ -1,0 +1,154 @@
+//! The console: its first view, what open pages cost a node, and a long list.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use serde_json::{Value, json};
+use smartnode_tests::browser::Browser;
+use smartnode_tests::machines::IMAGE;
+use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::{Cluster, http, poll};
+
+use crate::Voice;
+use crate::idle::{rest, usage};
+
+const RUNNING: usize = 1_000;
+const LISTED: usize = 10_000;
+const PAGES: usize = 1_000;
+const WINDOW: Duration = Duration::from_secs(30);
+/// What an overview that nobody touches asks for in a minute, beside its events.
+const ASKED: [&str; 4] = ["/v1/status", "/v1/nodes?limit=1000", "/v1/status", "/v1/history?since=1h"];
+/// Notes when the overview has its answer and its nodes, and is drawn.
+const WATCH: &str = "new MutationObserver((_, it) => document.querySelector('.zones .node') && \
+    (it.disconnect(), setTimeout(() => { window.shown = performance.now() }))).observe(document, { childList: true, subtree: true })";
+/// Scrolls a window further in each frame, and gives the times between frames.
+const SCROLL: &str = "(async () => { const took = []; for (let last = await new Promise(requestAnimationFrame); took.length < 300;) { \
+    document.querySelector('main').scrollTop += 800; const now = await new Promise(requestAnimationFrame); took.push(now - last); last = now } \
+    return took })()";
+
+fn create(cluster: &Cluster, numbers: std::ops::Range<usize>, desired: &str) -> Result<()> {
+    let spec =
+        json!({ "image": IMAGE, "command": ["/bin/sleep", "1000000"], "cpu_millis": 1, "memory_bytes": 4 << 20 });
+    for number in numbers {
+        let body = json!({ "name": format!("m{number}"), "desired": desired, "spec": spec }).to_string();
+        let made = http::ask(&cluster.lab.host(0).admin_socket(), "POST", "/v1/tenants/default/machines", &[], &body);
+        ensure!(made.status == 201, "{}", made.body);
+    }
+    Ok(())
+}
+
+fn first_view(browser: &Browser) -> Result<[Row; 2]> {
+    let what = format!(
+        "the console's first view of {RUNNING} running machines, with an empty cache, until it shows answer and nodes"
+    );
+    let mut time = Row::new("console-first", &what, "ms", &[Aim::at_most(Statistic::Median, 300.0)]);
+    time.note("headless Chromium on the same two cores as the three nodes");
+    let mut size = Row::new(
+        "console-size",
+        "the same: bytes that have come, with heads and answers",
+        "kB",
+        &[Aim::at_most(Statistic::Max, 150.0)],
+    );
+    browser.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": WATCH }));
+    for _ in 0..9 {
+        browser.ask("window.shown = null");
+        browser.call("Page.reload", json!({ "ignoreCache": true }));
+        rest("it loads", Duration::from_secs(2));
+        browser.until("window.shown > 0");
+        time.ours.push(browser.ask("window.shown").as_f64().context("a time")?);
+        let bytes = browser.ask("performance.getEntries().reduce((sum, it) => sum + (it.transferSize || 0), 0)");
+        size.ours.push(bytes.as_f64().context("a size")? / 1e3);
+    }
+    Ok([time, size])
+}
+
+fn send(request: &str, headers: &str) -> Result<TcpStream> {
+    let mut stream = TcpStream::connect("127.0.0.1:7421")?;
+    stream
+        .write_all(format!("{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\r\n").as_bytes())?;
+    Ok(stream)
+}
+
+fn ask(request: &str, headers: &str) -> Result<String> {
+    let mut answer = String::new();
+    send(request, headers)?.read_to_string(&mut answer)?;
+    ensure!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    Ok(answer)
+}
+
+fn until_time(due: Instant) {
+    std::thread::sleep(due.saturating_duration_since(Instant::now()));
+}
+
+/// Percent of a core that the node takes more, while it has the sessions, streams and requests of many pages.
+fn open_pages(token: &str, daemon: u32) -> Result<Vec<f64>> {
+    let percent = |work: &dyn Fn() -> Result<()>| -> Result<f64> {
+        let (before, begun) = (usage(daemon)?.1, Instant::now());
+        work()?;
+        Ok((usage(daemon)?.1 - before) * 100.0 / begun.elapsed().as_secs_f64())
+    };
+    let without = percent(&|| {
+        rest("no page is open", WINDOW);
+        Ok(())
+    })?;
+    let mut pages = Vec::new();
+    for _ in 0..PAGES {
+        let begun = ask("POST /v1/session", &format!("Authorization: Bearer {token}\r\n"))?;
+        let after = |mark: &str, end: char| {
+            begun.split_once(mark).and_then(|(_, rest)| rest.split(end).next()).context("a session")
+        };
+        let headers =
+            format!("Cookie: {}\r\nSmartnode-Session: {}\r\n", after("set-cookie: ", ';')?, after("\"key\":\"", '"')?);
+        let (mut events, mut head) = (send("GET /v1/events?recent=0", &headers)?, [0; 12]);
+        events.read_exact(&mut head)?;
+        ensure!(&head == b"HTTP/1.1 200", "a stream is refused");
+        pages.push((headers, events));
+    }
+    let (count, begun) = (PAGES * ASKED.len() / 2, Instant::now());
+    let asking = || {
+        (0..count).try_for_each(|turn| {
+            until_time(begun + WINDOW * turn as u32 / count as u32);
+            ask(&format!("GET {}", ASKED[turn % ASKED.len()]), &pages[turn % PAGES].0).map(drop)
+        })
+    };
+    Ok(vec![percent(&asking)? - without])
+}
+
+/// Measures them on three nodes.
+pub fn rows(voice: &Voice) -> Result<Vec<Row>> {
+    getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most))?;
+    let cluster = Cluster::of(3, "bpage");
+    cluster.pack(0);
+    create(&cluster, 0..RUNNING, "running")?;
+    let running = || cluster.cli(0, &["machine", "list", "--state", "running", "-o", "name"]).stdout.lines().count();
+    poll::until_every(
+        Duration::from_secs(2),
+        Duration::from_secs(400),
+        || (running() == RUNNING).then_some(()),
+        String::new,
+    );
+    voice.say("all run");
+
+    let what = format!("what {PAGES} open overviews that nobody touches cost their node");
+    let mut pages = Row::new("console-pages", &what, "% of a core", &[Aim::at_most(Statistic::Median, 10.0)]);
+    pages.note("no browsers: a session and an event stream for each, and the requests that such a page makes");
+    let token = cluster.cli(0, &["token", "create", "--api", "--role", "operator", "-o", "json"]).ok().json();
+    let (token, daemon) = (token["token"].as_str().context("a token")?, cluster.lab.daemon_pid(0).context("a daemon")?);
+    pages.ours = cluster.in_network(Some(0), || open_pages(token, daemon))?;
+    let browser = cluster.console(0);
+    let [time, size] = first_view(&browser)?;
+    voice.say(&format!("{:.1?} %, {:.0?} ms", pages.ours, time.ours));
+
+    browser.open("http://127.0.0.1:7421/healthz");
+    create(&cluster, RUNNING..LISTED, "stopped")?;
+    browser.open("http://127.0.0.1:7421/#/machines");
+    browser.until(&format!("document.querySelector('table').ariaRowCount == {}", LISTED + 1));
+    let what = format!("time between two frames, while a list of {LISTED} machines scrolls by a window in each");
+    let mut scroll = Row::new("console-scroll", &what, "ms", &[]);
+    scroll.ours = browser.ask(SCROLL).as_array().context("frames")?.iter().filter_map(Value::as_f64).collect();
+    browser.until("document.querySelector('tbody [aria-rowindex]').ariaRowIndex > 6000");
+    Ok(vec![time, size, pages, scroll])
+}

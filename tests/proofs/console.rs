@@ -1,0 +1,206 @@
+//! The console through an update, a death and a partition; all its forms; and from a laptop.
+#![expect(clippy::disallowed_methods, reason = "writes the files of a project")]
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Stdio};
+
+use serde_json::json;
+use smartnode_tests::browser::{Browser, PATIENCE};
+use smartnode_tests::machines::{IDLE, IMAGE, owner};
+use smartnode_tests::tenants::{Tenant, words};
+use smartnode_tests::{Cluster, Reply, poll, smartnode};
+
+fn deploy_the_shop(cluster: &Cluster, browser: &Browser) {
+    let file = cluster.path("compose.yaml");
+    let busy = "trap exit TERM; while :; do dd if=/dev/zero of=/data/x bs=64k count=20 conv=fsync 2>&1; sleep 1; done";
+    let text = format!(
+        "name: shop\nservices:\n  web:\n    image: {IMAGE}\n    command: [/bin/sh, -c, '{IDLE}']\n    environment: [RELEASE=1]\n    \
+         deploy: {{ replicas: 3 }}\n  db:\n    image: {IMAGE}\n    command: [/bin/sh, -c, '{busy}']\n    volumes: ['data:/data']\n\
+         volumes:\n  data:\n"
+    );
+    std::fs::write(&file, text).unwrap();
+    browser.drop_file(&file);
+    browser.sees("Create service shop-web");
+    browser.picture("deploy");
+    browser.press("Make ");
+    browser.sees("Done.");
+    browser.go("do/volume-change/shop-data");
+    browser.fill("Copies", "2");
+    browser.press("Change now");
+    browser.sees("has accepted");
+    browser.go("volumes/shop-data");
+    browser.until("document.body.innerText.match(/\\d+ s old/g).length == 2");
+}
+
+fn watch_an_update(browser: &Browser) {
+    browser.go("do/service-change/shop-web");
+    browser.fill("Variables", "RELEASE=2");
+    browser.press("Replace 3 machines");
+    browser.press("Watch it");
+    browser.sees("2 of 3 replaced");
+    browser.picture("update");
+    browser.misses("replaced, for");
+    browser.sees("3 of 3 ready");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_page_tells_the_truth_through_an_update_a_death_and_a_partition() {
+    let mut cluster = Cluster::of(3, "truth");
+    cluster.pack(0);
+    let first = cluster.console(0);
+    deploy_the_shop(&cluster, &first);
+    watch_an_update(&first);
+    drop(first);
+
+    let victim = owner(&cluster.inspect(0, "shop-db-1").unwrap()).unwrap();
+    let here = cluster.other_than(&[victim]);
+    let (browser, name) = (cluster.console(here), format!("n{}", victim + 1));
+    browser.go("machines");
+    browser.sees("shop-db-1");
+    cluster.kill_host(victim);
+    browser.sees("not reached");
+    let healed = format!(
+        "[...document.querySelectorAll('tbody tr')].filter((row) => /running/.test(row.innerText) && !/{name}/.test(row.innerText))"
+    );
+    browser.until(&format!("{healed}.length == 4"));
+    browser.go("overview");
+    let is_told = format!("/Node {name}/.test(document.querySelector('.troubles')?.innerText)");
+    browser.until(&is_told);
+    browser.sees(&format!("Without the part of {name}"));
+    browser.picture("overview");
+
+    cluster.start(victim);
+    browser.until(&format!("!{is_told}"));
+    cluster.wait_tolerance(here);
+    cluster.isolate(here);
+    browser.sees("is cut off from 2 of 3 nodes");
+    browser.sees("The last known state");
+    browser.call(
+        "Emulation.setEmulatedMedia",
+        json!({ "features": [{ "name": "prefers-color-scheme", "value": "dark" }] }),
+    );
+    browser.picture("partition");
+    browser.go("do/machine-restart/shop-db-1");
+    browser.sees("reaches 1 of 3 voters, and a change needs 2.");
+    cluster.heal();
+    browser.misses("cut off");
+
+    cluster.kill_daemon(here);
+    browser.sees(&format!("n{} does not answer", here + 1));
+    browser.sees(&format!("{name} at {}", cluster.lab.host(victim).address));
+    cluster.start(here);
+    browser.sees("This session is over");
+}
+
+/// Forms with what is typed into them, in an order in which each is possible.
+const FORMS: &[(&str, &[(&str, &str)])] = &[
+    ("tenant-create", &[("Name", "acme"), ("Memory", "2g")]),
+    ("tenant-change/acme", &[("Machines", "5"), ("Memory", "")]),
+    ("tenant-delete/acme", &[("Type", "acme")]),
+    ("member-add", &[("Name", "anna")]),
+    ("token-create/anna", &[("Only from", "203.0.113.0/24")]),
+    ("member-remove/anna", &[]),
+    ("network-create", &[("Name", "lan"), ("Subnets", "10.20.0.0/24")]),
+    ("network-delete/lan", &[]),
+    ("domain-add", &[("Domain", "shop.example")]),
+    ("domain-remove/shop.example", &[]),
+    ("volume-change/data", &[("Size", "20g"), ("Copies", "1")]),
+    ("snapshot-create/data", &[("Name", "before")]),
+    ("machine-change/solo", &[("CPU", "0.2"), ("Ports", "9090:80"), ("Variables", "A=it's $HOME")]),
+    ("machine-restart/solo", &[]),
+    ("machine-stop/solo", &[]),
+    ("snapshot-restore/data/before", &[("Type", "data")]),
+    ("machine-start/solo", &[]),
+    ("snapshot-delete/data/before", &[("Type", "before")]),
+    ("machine-move/solo", &[]),
+    ("service-change/web", &[("Machines", "2"), ("Memory", "32m")]),
+    ("service-rollback/web", &[]),
+    ("app-traffic/hello", &[("Version 1", "90"), ("Version 2", "10")]),
+    ("app-delete/hello", &[("Type", "hello")]),
+    ("node-cordon/n2", &[]),
+    ("node-drain/n2", &[]),
+    ("node-uncordon/n2", &[]),
+    ("service-delete/web", &[("Type", "web")]),
+    ("machine-delete/solo", &[("Type", "solo")]),
+    ("volume-create", &[("Name", "new")]),
+    ("volume-delete/new", &[("Type", "new")]),
+];
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn forms_do_their_work_and_the_commands_beside_them_are_taken_too() {
+    let cluster = Cluster::with_door(2, "forms");
+    cluster.pack(0);
+    cluster.create(0, "solo", &["-v", "data:/data"], IDLE);
+    cluster.cli(0, &["service", "create", "web", "--image", IMAGE, "--wait", "--", "/bin/sh", "-c", IDLE]).ok();
+    let app = cluster.path("hello").display().to_string();
+    cluster.cli(0, &["app", "init", &app]).ok();
+    cluster.cli(0, &["app", "deploy", &app, "--domain", "hello.example"]).ok();
+    std::fs::write(format!("{app}/main.js"), "export default { fetch: () => new Response('2') };").unwrap();
+    cluster.cli(0, &["app", "deploy", &app, "--preview"]).ok();
+    let browser = cluster.console(0);
+    for (form, typed) in FORMS {
+        browser.go(&format!("do/{form}"));
+        for (label, text) in *typed {
+            browser.fill(label, text);
+        }
+        browser.until("!!document.querySelector('.preview button.main:not([aria-disabled])')");
+        let command = browser.ask("document.querySelector('.preview code').innerText");
+        let script = format!("smartnode() {{ \"$0\" --dry-run \"$@\"; }}; {}", command.as_str().unwrap());
+        let mut shell = cluster.command_on(0, "/bin/bash");
+        shell.env("SMARTNODE_ADMIN", format!("unix:{}", cluster.lab.host(0).admin_socket().display()));
+        let said = Reply::of(&shell.args(["-c", &script]).arg(smartnode()).output().unwrap());
+        assert_eq!(said.code, 0, "{command}: {said:?}");
+        browser.until("!document.querySelector('.preview button.main:not([aria-disabled])').click()");
+        browser.until("/Done[.]|has accepted it|only time that it is shown/.test(document.body.innerText)");
+        if *form == "machine-stop/solo" {
+            cluster.cli(0, &words("machine stop solo --wait")).ok();
+        }
+    }
+    assert_eq!(cluster.cli(0, &words("volume list -o name")).ok().stdout, "data\n");
+    browser.resize(360, 740);
+    for page in ["overview", "volumes/data", "nodes", "nodes/n1", "events", "do/machine-create"] {
+        browser.go(page);
+        browser.misses("Asking…");
+        browser.until("((main) => main.scrollWidth <= main.clientWidth)(document.querySelector('main'))");
+    }
+}
+
+/// A command that ends with the test.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_laptop_opens_the_console_of_its_tenant_and_a_worker_serves_none() {
+    let mut cluster = Cluster::hosts(2, "laptop");
+    let address = format!("{}:7421", cluster.lab.host(0).address);
+    cluster.lab.start_daemon(0, &["init", "--admin-listen", &address]).unwrap();
+    cluster.wait_ready(0);
+    let acme = Tenant::create(&cluster, "acme", "");
+    acme.start("crashing", "", "echo no config; exit 3");
+    let (admin, ca) = (format!("https://{address}"), cluster.lab.host(0).data_dir.join("ca.pem").display().to_string());
+    let mut ui = Running(
+        acme.command(&["--admin", &admin, "--ca", &ca, "ui", "--print"]).stdout(Stdio::piped()).spawn().unwrap(),
+    );
+    let link = BufReader::new(ui.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    let browser = Browser::on(&cluster, 0);
+    browser.open(&link);
+    browser.sees("Machine crashing");
+    browser.sees("acme has 1 machine");
+    drop(ui);
+    browser.sees("This node does not answer");
+
+    let token = cluster.cli(0, &words("token create --role worker -o json")).ok().json();
+    cluster.join(1, token["token"].as_str().unwrap());
+    cluster.wait_ready(1);
+    cluster.cli(1, &["ui"]).expect(4, &["serves no console"]);
+    let page = || cluster.run_on(1, "curl", &["-s", "--noproxy", "*", "http://127.0.0.1:7421/"]).stdout;
+    poll::until("the worker refuses", PATIENCE, || page().contains("serves no console").then_some(()));
+}

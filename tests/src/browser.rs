@@ -1,0 +1,217 @@
+//! Headless Chromium on a host of a cluster, driven as a person would, over its DevTools protocol on two pipes.
+#![expect(clippy::disallowed_methods, reason = "writes pictures, and a setting of its host")]
+
+use std::cell::{Cell, RefCell};
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Child, ChildStdout, Stdio};
+use std::time::Duration;
+
+use base64::Engine;
+use serde_json::{Value, json};
+
+use crate::{Cluster, poll};
+
+/// How long a page may take to show something.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+/// If this variable is set, [`Browser::picture`] writes into `docs/console/`.
+const WRITE: &str = "SMARTNODE_WRITE_SCREENS";
+/// Hosts of a cluster need root, for which Chromium has no sandbox. It resolves no name, and asks nobody by itself.
+const FLAGS: &str = "--headless --no-sandbox --disable-gpu --disable-quic --no-first-run --no-proxy-server \
+    --disable-background-networking --disable-component-update --disable-sync --disable-crash-reporter \
+    --disable-dev-shm-usage --host-resolver-rules='MAP * ~NOTFOUND, EXCLUDE 127.0.0.1' --remote-debugging-pipe";
+
+/// A browser with one page.
+pub struct Browser {
+    program: RefCell<(Child, BufReader<ChildStdout>)>,
+    calls: Cell<u64>,
+    session: Option<Value>,
+    /// Exceptions, breaches of the page's policy, dialogs, files that did not load, and requests to other hosts.
+    faults: RefCell<Vec<String>>,
+}
+
+fn fault(event: &Value) -> Option<String> {
+    let params = &event["params"];
+    let is_fault = match event["method"].as_str()? {
+        "Runtime.exceptionThrown" | "Page.javascriptDialogOpening" => true,
+        "Network.loadingFailed" => params["type"] != "Fetch" && params["canceled"] != true,
+        "Log.entryAdded" => params["entry"]["source"] == "security",
+        "Network.requestWillBeSent" => params["request"]["url"]
+            .as_str()?
+            .split_once("://")
+            .is_some_and(|(scheme, rest)| scheme != "file" && !rest.starts_with("127.0.0.1:")),
+        _ => false,
+    };
+    is_fault.then(|| params.to_string())
+}
+
+impl Browser {
+    /// Starts one on a host.
+    ///
+    /// # Panics
+    /// When there is no Chromium.
+    pub fn on(cluster: &Cluster, at: usize) -> Self {
+        // Chromium gives up all requests when its host gets an address, as a new host does for IPv6 after some seconds.
+        cluster.in_network(Some(at), || drop(std::fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "1")));
+        let (mut shell, home) = (cluster.command_on(at, "/bin/sh"), cluster.path(&format!("browser-{at}")));
+        let script =
+            format!("exec chromium {FLAGS} --user-data-dir=\"$HOME/profile\" 3<&0 4>&1 >/dev/null 2>&1 </dev/null");
+        shell.args(["-c", &script]).env("HOME", home).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = shell.spawn().expect("a shell");
+        let answers = BufReader::new(child.stdout.take().expect("a pipe"));
+        let mut browser =
+            Browser { program: (child, answers).into(), calls: 0.into(), session: None, faults: RefCell::default() };
+        let page = browser.call("Target.createTarget", json!({ "url": "about:blank" }));
+        let attached = browser.call("Target.attachToTarget", json!({ "targetId": page["targetId"], "flatten": true }));
+        browser.session = Some(attached["sessionId"].clone());
+        for domain in ["Runtime", "Log", "Page", "Network"] {
+            browser.call(&format!("{domain}.enable"), json!({}));
+        }
+        browser.resize(1_280, 800);
+        browser
+    }
+
+    /// The result of a method of the protocol; null if it has failed, as while a page is being left.
+    ///
+    /// # Panics
+    /// When the browser has ended.
+    pub fn call(&self, method: &str, params: Value) -> Value {
+        const GONE: &str = "Chromium does not answer: scripts/setup browser installs it";
+        let (id, (child, answers)) = (self.calls.replace(self.calls.get() + 1), &mut *self.program.borrow_mut());
+        let mut call = json!({ "id": id, "method": method, "params": params });
+        if let Some(session) = &self.session {
+            call["sessionId"] = session.clone();
+        }
+        child.stdin.as_mut().expect("a pipe").write_all(format!("{call}\0").as_bytes()).expect(GONE);
+        loop {
+            let mut bytes = Vec::new();
+            assert!(answers.read_until(0, &mut bytes).expect(GONE) > 0, "{GONE}");
+            let mut message: Value = serde_json::from_slice(&bytes[..bytes.len() - 1]).unwrap_or_default();
+            if message["id"] == id {
+                return message["result"].take();
+            }
+            self.faults.borrow_mut().extend(fault(&message));
+        }
+    }
+
+    /// The value of a script in the page; null if it throws.
+    pub fn ask(&self, script: &str) -> Value {
+        let params = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
+        self.call("Runtime.evaluate", params)["result"]["value"].take()
+    }
+
+    /// The text of the page.
+    pub fn text(&self) -> String {
+        self.ask("document.body.innerText").as_str().unwrap_or_default().to_owned()
+    }
+
+    /// Runs a script until its value is true.
+    ///
+    /// # Panics
+    /// With the page's text, when it never is; and when the page has a fault.
+    pub fn until(&self, script: &str) {
+        let holds = || (self.ask(script) == true || !self.faults.borrow().is_empty()).then_some(());
+        poll::until_every(Duration::from_millis(50), PATIENCE, holds, || format!("{script}, in:\n{}", self.text()));
+        assert!(self.faults.borrow().is_empty(), "{:#?}", self.faults.borrow());
+    }
+
+    /// Waits until the page says this.
+    pub fn sees(&self, words: &str) {
+        self.until(&format!("document.body.innerText.includes({})", json!(words)));
+    }
+
+    /// Waits until it does not.
+    pub fn misses(&self, words: &str) {
+        self.until(&format!("!document.body.innerText.includes({})", json!(words)));
+    }
+
+    /// Loads an address.
+    pub fn open(&self, url: &str) {
+        self.call("Page.navigate", json!({ "url": url.trim() }));
+    }
+
+    /// Goes to a page of the console, such as `machines/web`, and waits until it is drawn.
+    pub fn go(&self, path: &str) {
+        let moved = format!(
+            "location.hash == {0} ? done() : (onhashchange = done, location.hash = {0})",
+            json!(format!("#/{path}"))
+        );
+        self.ask(&format!("new Promise((done) => {moved}).then(() => new Promise(requestAnimationFrame))"));
+    }
+
+    /// Presses the button or the link whose text begins so, as soon as that is possible.
+    pub fn press(&self, label: &str) {
+        let all = "[...document.querySelectorAll(':is(button, a):not([aria-disabled])')].reverse()";
+        self.until(&format!("!{all}.find((it) => it.innerText.startsWith({})).click()", json!(label)));
+    }
+
+    /// Types over the text of the field with this label.
+    pub fn fill(&self, label: &str, text: &str) {
+        let field = format!(
+            "[...document.querySelectorAll('label')].find((it) => it.textContent.startsWith({})).control",
+            json!(label)
+        );
+        self.until(&format!("((it) => (it.focus(), it.select(), true))({field})"));
+        self.types(text);
+    }
+
+    /// Types where the keyboard is.
+    pub fn types(&self, text: &str) {
+        self.call("Input.insertText", json!({ "text": text }));
+    }
+
+    /// Presses a key, given by its name and its code. Ctrl is the modifier 2.
+    pub fn key(&self, key: &str, code: u32, modifiers: u32) {
+        for kind in ["rawKeyDown", "keyUp"] {
+            let event = json!({ "type": kind, "key": key, "windowsVirtualKeyCode": code, "modifiers": modifiers });
+            self.call("Input.dispatchKeyEvent", event);
+        }
+    }
+
+    /// Drops a file or a folder on the page.
+    pub fn drop_file(&self, path: &Path) {
+        for kind in ["dragEnter", "dragOver", "drop"] {
+            let data = json!({ "items": [], "files": [path], "dragOperationsMask": 1 });
+            self.call("Input.dispatchDragEvent", json!({ "type": kind, "x": 600, "y": 600, "data": data }));
+        }
+    }
+
+    /// Sets the size of its window.
+    pub fn resize(&self, width: u32, height: u32) {
+        let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.call("Emulation.setDeviceMetricsOverride", size);
+    }
+
+    /// Writes a picture of the page for docs/console.md, if that is asked for.
+    ///
+    /// # Panics
+    /// When it cannot be written.
+    pub fn picture(&self, name: &str) {
+        if std::env::var_os(WRITE).is_some() {
+            let taken = self.call("Page.captureScreenshot", json!({ "format": "webp", "quality": 80 }));
+            let bytes = base64::engine::general_purpose::STANDARD.decode(taken["data"].as_str().expect("a picture"));
+            let path = crate::project::root().join(format!("docs/console/{name}.webp"));
+            std::fs::write(path, bytes.expect("base64")).expect("a file");
+        }
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        // It ends with its pipe.
+        let (child, answers) = self.program.get_mut();
+        drop(child.stdin.take());
+        let _ = std::io::copy(answers, &mut std::io::sink());
+        let _ = child.wait();
+    }
+}
+
+impl Cluster {
+    /// A browser on a host, which `smartnode ui` has logged in there.
+    pub fn console(&self, at: usize) -> Browser {
+        let browser = Browser::on(self, at);
+        browser.open(&self.cli(at, &["ui", "--print"]).ok().stdout);
+        browser.sees("your attention");
+        browser
+    }
+}

@@ -1,0 +1,114 @@
+//! The console in a real browser, on one node. `tests/proofs/console.rs` has deaths and partitions.
+#![expect(clippy::disallowed_methods, reason = "writes the files of a project")]
+
+use std::fs;
+
+use smartnode_tests::Cluster;
+use smartnode_tests::browser::Browser;
+use smartnode_tests::machines::{IDLE, IMAGE};
+
+/// A line of a log that would be markup, clear a terminal and turn the text around it.
+const HOSTILE: &str = "<img src=x onerror=alert(1)>\u{1b}[2J\u{202e}end";
+const TERMINAL: &str = "document.querySelector('iframe').contentDocument";
+
+fn a_dropped_folder_is_deployed(cluster: &Cluster, browser: &Browser) {
+    let folder = cluster.path("Shop");
+    fs::create_dir_all(&folder).unwrap();
+    let file = format!(
+        "services:\r\n  web:\r\n    image: {IMAGE}\r\n    command: [/bin/sh, -c, 'cat /word; echo $$TURN; {IDLE}']\r\n    \
+         environment: ['TURN=${{TURN}}']\r\n    volumes: ['./word:/word']\r\n"
+    );
+    // As Notepad saves it.
+    let wide = format!("\u{feff}{file}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
+    fs::write(folder.join("Compose.yaml"), wide).unwrap();
+    fs::write(folder.join(".env"), "\u{feff}# a comment\r\nexport TURN='first turn'\r\n").unwrap();
+    fs::write(folder.join("word"), format!("{HOSTILE}\n")).unwrap();
+    browser.drop_file(&folder);
+    browser.sees("Create service shop-web");
+    assert_eq!(cluster.cli(0, &["service", "list", "-o", "name"]).ok().stdout, "", "a preview changes nothing");
+    browser.press("Make ");
+    browser.sees("Done.");
+    browser.press("Watch it");
+    browser.sees("1 of 1 service ready");
+    browser.go("services/shop-web/log");
+    browser.sees("first turn");
+    browser.sees("<img src=x onerror=alert(1)>\u{fffd}[2J\u{fffd}end");
+    browser.fill("Search the log", "IMG");
+    browser.misses("first turn");
+}
+
+fn a_terminal_leads_into_the_machine(browser: &Browser) {
+    browser.key("k", 75, 2);
+    browser.until("document.activeElement.role == 'combobox'");
+    browser.types("web-1");
+    browser.sees("shop-web-1\nmachine");
+    browser.key("Enter", 13, 0);
+    browser.press("Terminal");
+    browser.until(&format!("{TERMINAL}.querySelector('.xterm-rows').innerText.includes('#')"));
+    browser.types("echo $((6 * 7)) $TERM; exit 3");
+    browser.key("Enter", 13, 0);
+    browser.until(&format!("/42.xterm-256color[^]*ended.with.code.3/.test({TERMINAL}.body.innerText)"));
+    browser.go("machines/shop-web-1");
+    browser.until("/Memory\\s+[0-9.]+ [KM]iB\\s+guaranteed\\s+Disk/.test(document.body.innerText)");
+}
+
+fn a_form_outlives_its_session_and_another_persons_change(cluster: &Cluster, browser: &Browser) {
+    let token = |role| {
+        cluster.cli(0, &["token", "create", "--api", "--tenant", "default", "--role", role, "-o", "json"]).ok().json()
+    };
+    let log_in = |token: &serde_json::Value| {
+        browser.fill("Token", token["token"].as_str().unwrap());
+        browser.press("Log in");
+        browser.sees("Log out");
+    };
+    let (viewer, deployer) = (token("viewer"), token("deployer"));
+    browser.press("Log out");
+    log_in(&viewer);
+    browser.go("do/service-change/shop-web");
+    browser.sees("it needs the role deployer, and yours is viewer");
+    browser.go("machines");
+    browser.sees("shop-web-1");
+    assert!(!browser.text().contains("n1") && !browser.text().contains("Nodes"), "{}", browser.text());
+    let stored = browser.ask("JSON.stringify([localStorage, sessionStorage, document.cookie])");
+    assert!(!stored.to_string().contains("snapi") && !stored.to_string().contains("smartnode-"), "{stored}");
+    cluster.cli(0, &["token", "revoke", viewer["id"].as_str().unwrap(), "--yes"]).ok();
+    browser.sees("was revoked");
+
+    log_in(&deployer);
+    browser.go("do/service-change/shop-web");
+    browser.fill("Variables", "TURN=second turn");
+    browser.sees("smartnode service update shop-web --env 'TURN=second turn'");
+    browser.call("Network.clearBrowserCookies", serde_json::json!({}));
+    browser.sees("What you have typed is kept");
+    log_in(&deployer);
+    cluster.cli(0, &["service", "scale", "shop-web=2"]).ok();
+    browser.sees("Somebody else has changed it");
+    cluster.cli(0, &["service", "scale", "shop-web=2", "--wait"]).ok();
+    browser.press("Go on from there");
+    browser.press("Replace 2 machines");
+    browser.press("Watch it");
+    browser.sees("replaced, for");
+    browser.press("Log");
+    browser.sees("second turn");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_project_is_deployed_watched_and_changed_in_a_browser() {
+    let cluster = Cluster::of(1, "page");
+    cluster.pack(0);
+    let mut ui = cluster.lab.client(0, &["ui"]);
+    assert!(ui.env("BROWSER", "true").env("XDG_RUNTIME_DIR", cluster.path("")).output().unwrap().status.success());
+    let mut files = fs::read_dir(cluster.path("")).unwrap().map(|entry| entry.unwrap().path());
+    let opened = files.find(|path| path.extension().is_some_and(|it| it == "html")).expect("a page for the browser");
+    let browser = Browser::on(&cluster, 0);
+    browser.open(&format!("file://{}", opened.display()));
+    browser.sees("your attention");
+    assert_eq!(browser.ask("location.hash"), "#/", "the code is gone from the address");
+    a_dropped_folder_is_deployed(&cluster, &browser);
+    a_terminal_leads_into_the_machine(&browser);
+    a_form_outlives_its_session_and_another_persons_change(&cluster, &browser);
+    browser.call("Emulation.setScriptExecutionDisabled", serde_json::json!({ "value": true }));
+    browser.call("Page.reload", serde_json::json!({}));
+    browser.sees("This page needs JavaScript");
+}
