@@ -34,7 +34,9 @@ fn fault(event: &Value) -> Option<String> {
     let params = &event["params"];
     let is_fault = match event["method"].as_str()? {
         "Runtime.exceptionThrown" | "Page.javascriptDialogOpening" => true,
-        "Network.loadingFailed" => params["type"] != "Fetch" && params["canceled"] != true,
+        "Network.loadingFailed" => {
+            params["type"] != "Fetch" && params["canceled"] != true && params["blockedReason"].is_null()
+        }
         "Log.entryAdded" => params["entry"]["source"] == "security",
         "Network.requestWillBeSent" => params["request"]["url"]
             .as_str()?

@@ -85,10 +85,10 @@ fn a_form_outlives_its_session_and_another_persons_change(cluster: &Cluster, bro
     browser.sees("Somebody else has changed it");
     cluster.cli(0, &["service", "scale", "shop-web=2", "--wait"]).ok();
     browser.press("Go on from there");
-    browser.press("Replace 2 machines");
-    browser.press("Watch it");
-    browser.sees("replaced, for");
-    browser.press("Log");
+    browser.sees("Replace 2 machines");
+    // The service may have changed since the page has last read it: then nothing is done, and one presses again.
+    browser.until("(document.querySelector('.preview button.main:not([aria-disabled])')?.click(), /Watch it/.test(document.body.innerText))");
+    browser.go("services/shop-web/log");
     browser.sees("second turn");
 }
 

@@ -48,13 +48,15 @@ export async function follow(path, options, take) {
   }
 }
 
+let leaving; // its answer removes the cookie, which must not be the next one
 export async function logIn(secret) {
+  await leaving;
   if (/[^!-~]/.test(secret)) throw { detail: 'A token has no spaces or special characters: copy it again' };
   keep(KEY, own = (await ask('POST', 'v1/session', { headers: { Authorization: `Bearer ${secret}` } })).key);
 }
 // Without its key the session is of no use, also if the node does not answer.
 export function logOut() {
-  ask('DELETE', 'v1/session').catch(() => {});
+  leaving = ask('DELETE', 'v1/session').catch(() => {});
   keep(KEY, own = null);
 }
 // All tabs of a browser share one session.
