@@ -292,8 +292,8 @@ impl Cluster {
     /// # Panics
     /// When it does not within a minute.
     pub fn wait_alive(&self, at: usize, count: usize) -> Duration {
-        let what = format!("n{} sees {count} nodes alive", at + 1);
-        poll::until(&what, Duration::from_secs(60), || (self.alive(at) == Some(count)).then_some(())).1
+        let words = || format!("n{} sees {count} nodes alive, not {:?}", at + 1, self.get(at, "/v1/nodes"));
+        poll::until_or(Duration::from_secs(60), || (self.alive(at) == Some(count)).then_some(()), words).1
     }
 
     /// Waits until every one of the first `count` hosts sees all of them alive.

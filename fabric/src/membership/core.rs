@@ -116,6 +116,7 @@ pub struct Core {
     seeks: u32,
     spread_at: Option<Duration>,
     spread_last: Duration,
+    remind_at: Duration,
     members: BTreeMap<NodeId, Member>,
     suspects: BTreeMap<NodeId, (Identity, foca::Incarnation)>,
     book: BTreeMap<NodeId, SocketAddr>,
@@ -161,6 +162,7 @@ impl Core {
             seeks: 0,
             spread_at: None,
             spread_last: Duration::ZERO,
+            remind_at: Duration::ZERO,
             members: BTreeMap::new(),
             suspects: BTreeMap::new(),
             book: peers.into_iter().filter(|(peer, _)| *peer != node).take(NODES_MAX).collect(),
@@ -316,10 +318,27 @@ impl Core {
             (guard.sender, guard.wall_ms) = (from, now.wall_ms);
         }
         let result = self.foca.handle_data(bytes, &mut self.sink);
-        if self.members.get(&from).is_some_and(|member| member.state == State::Suspect) {
+        let suspect = self.members.get(&from).is_some_and(|member| member.state == State::Suspect);
+        if suspect {
             self.sink.touched.insert(from);
         }
         self.settle(now, result, false);
+        if suspect {
+            self.remind(now, from);
+        }
+    }
+
+    /// Tells a member that sends, and is suspected all the same, of the suspicion. Only its answer or a verdict ends a
+    /// suspicion, and no verdict comes if the accuser has died or changed its identity meanwhile.
+    fn remind(&mut self, now: Now, node: NodeId) {
+        let accused =
+            |member: &&FocaMember<Identity>| member.id().node == node && member.state() == foca::State::Suspect;
+        let Some(member) = self.foca.iter_members().find(accused).cloned() else { return };
+        // A member that answers without refuting must not keep both sides sending.
+        if now.elapsed >= self.remind_at {
+            self.remind_at = now.elapsed + PROBE_PERIOD;
+            self.tell(&member.id().clone(), Message::Ping(0), &[member]);
+        }
     }
 
     /// Carries out the actions that foca asked for in a call, and publishes the changes.

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use super::timing::SUSPICION;
 use super::*;
 
 const WALL_MS: u64 = 1_700_000_000_000;
@@ -319,6 +320,22 @@ fn a_daemon_that_is_back_within_the_suspicion_time_is_not_declared_dead() {
         assert!(world.all_alive());
         let seen = world.hosts[(n + 1) % 10].core.members()[&id(n)].incarnation;
         assert_eq!(seen, WALL_MS + 2);
+    }
+}
+
+#[test]
+fn a_suspicion_ends_though_its_accuser_has_come_back_before_the_verdict() {
+    for seed in 0..20 {
+        let mut world = World::joined(2, seed);
+        world.hosts[1].side = 1;
+        world.run_until(ms(5_000), |world| world.hosts[0].core.members()[&id(1)].state == State::Suspect);
+        // The suspect has heard none of the doubts, and foca drops the verdict with the accuser's identity.
+        world.run(SUSPICION - ms(10 + 10 * seed));
+        let (now, known) = (world.clock(), world.hosts[0].core.incarnation() + 1);
+        world.hosts[1].side = 0;
+        world.hosts[0].core.handle(now, Input::Outbid(known));
+        world.run_until(ms(30_000), World::all_alive);
+        assert!(world.all_alive(), "seed {seed}: {:?}", world.hosts[0].core.members()[&id(1)]);
     }
 }
 
