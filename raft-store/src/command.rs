@@ -12,6 +12,7 @@ mod access;
 mod answer;
 mod deploy;
 mod door;
+mod policy;
 mod secret;
 mod service;
 mod setting;
@@ -36,6 +37,7 @@ pub use access::*;
 pub use answer::*;
 pub use deploy::*;
 pub use door::*;
+pub use policy::*;
 pub use secret::*;
 pub use service::*;
 pub use setting::*;
@@ -527,6 +529,8 @@ pub enum CommandV1 {
     Deploy(Box<Deploy>),
     /// A request about the walls between tenants.
     Wall(Box<WallAsk>),
+    /// A request about policies or usage.
+    Policy(Box<PolicyAsk>),
 }
 /// Current version of a command.
 pub type Command = CommandV1;
@@ -585,6 +589,7 @@ impl CommandV1 {
             Access(ask) => ask.verb(),
             Deploy(deploy) => deploy.verb(),
             Wall(ask) => ask.verb(),
+            Policy(ask) => ask.verb(),
         }
     }
 
@@ -641,6 +646,7 @@ impl CommandV1 {
             Setting(ask) => ask.about(),
             Trouble(ask) => ask.about(),
             Access(ask) => ask.about(),
+            Policy(ask) => ask.about(),
             Deploy(deploy) => format!("{}/{}", deploy.key.tenant, deploy.about()),
             Wall(ask) => match ask.subject() {
                 (Some(tenant), about) => format!("{tenant}/{about}"),
@@ -673,6 +679,7 @@ impl CommandV1 {
             CommandV1::Door { .. } | CommandV1::Secret(_) => 3,
             CommandV1::Setting(ask) => ask.needs_level(),
             CommandV1::Trouble(_) | CommandV1::Access(_) | CommandV1::Deploy(_) | CommandV1::Wall(_) => 4,
+            CommandV1::Policy(_) => 4,
             CommandV1::CreateMachine { spec, .. } if spec.publish.len() > PUBLISH_MAX_OF_LEVEL_2 => {
                 spec.options.needs_level().max(3)
             }

@@ -28,7 +28,7 @@ use crate::snapshot::{self, SnapshotEnd};
 use crate::state::{Settings, State};
 
 use self::services::ServedServicesV1;
-pub use doors::{Doors, Lead, LeadV1};
+pub use doors::{Doors, Lead, LeadV1, LoginV1};
 pub use services::{Served, ServedV1};
 
 /// File with the newest view.

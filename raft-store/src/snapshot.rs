@@ -16,9 +16,9 @@ use thiserror::Error;
 
 use crate::command::{AcmeAccount, SecretKey};
 use crate::state::{
-    AbsenceRecord, ApiTokenRecord, AuditEntry, CaRecord, CertificateRecord, DeploymentRecord, DomainRecord,
-    FormerNodeRecord, IdempotencyRecord, MemberRecord, PlacedRecord, SecretRecord, Settings, State, TokenRecord,
-    TroubleRecord, WallRecord,
+    AbsenceRecord, ApiTokenRecord, AuditEntry, BillLineV1, CaRecord, CertificateRecord, ClosedUsageV1,
+    DeploymentRecord, DomainRecord, FormerNodeRecord, HeirV1, IdempotencyRecord, LastBatchV1, MemberRecord, Metering,
+    PlacedRecord, PolicyRecord, SecretRecord, Settings, State, TokenRecord, TroubleRecord, WallRecord,
 };
 
 /// The last record of a snapshot.
@@ -105,11 +105,12 @@ fn sealed<'a>(
     secrets.map(secret).chain(secret_keys.map(secret_key))
 }
 
-fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
-    let ca = move |ca: &CaRecord| match keys {
-        CaKeys::With => wire::encode(ca),
-        CaKeys::Without => wire::encode(&CaRecord { key_pkcs8: None, ..ca.clone() }),
-    };
+/// Certificates, and the accounts with which they are ordered.
+fn of_doors<'a>(
+    certificates: impl Iterator<Item = &'a CertificateRecord> + 'a,
+    accounts: impl Iterator<Item = &'a AcmeAccount> + 'a,
+    keys: CaKeys,
+) -> impl Iterator<Item = Vec<u8>> + 'a {
     let certificate = move |record: &CertificateRecord| match keys {
         CaKeys::With => wire::encode(record),
         CaKeys::Without => wire::encode(&record.without_key()),
@@ -117,6 +118,21 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
     let account = move |account: &AcmeAccount| match keys {
         CaKeys::With => wire::encode(account),
         CaKeys::Without => wire::encode(&AcmeAccount { credentials: None, ..account.clone() }),
+    };
+    certificates.map(certificate).chain(accounts.map(account))
+}
+
+fn bills(metering: &Metering) -> impl Iterator<Item = Vec<u8>> + '_ {
+    let lines = metering.lines.iter().map(|(key, amounts)| wire::encode(&BillLineV1(key.clone(), *amounts)));
+    let batches = metering.batches.iter().map(|(node, batch)| wire::encode(&LastBatchV1(*node, *batch)));
+    let heirs = metering.heirs.iter().map(|(gone, heir)| wire::encode(&HeirV1(gone.clone(), heir.clone())));
+    lines.chain(batches).chain(heirs).chain(frames(metering.waiting.iter().map(|closed| &**closed)))
+}
+
+fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
+    let ca = move |ca: &CaRecord| match keys {
+        CaKeys::With => wire::encode(ca),
+        CaKeys::Without => wire::encode(&CaRecord { key_pkcs8: None, ..ca.clone() }),
     };
     // All fields are named, so that a new one does not compile until it is written here or marked as derived.
     let State {
@@ -143,6 +159,8 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         api_tokens,
         deployments,
         walls,
+        policies,
+        metering,
         domains,
         audit,
         idempotency: _, // the same records as in the next field
@@ -164,13 +182,14 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         .chain(extended(services.values()))
         .chain(sealed(secrets.values().map(|record| &**record), secret_keys.values(), keys))
         .chain(extended(volumes.values()))
-        .chain(certificates.values().map(|record| &**record).map(certificate))
-        .chain(accounts.values().map(account))
+        .chain(of_doors(certificates.values().map(|record| &**record), accounts.values(), keys))
         .chain(frames(troubles.values()))
         .chain(frames(members.values()))
         .chain(frames(api_tokens.values()))
         .chain(frames(deployments.values().map(|record| &**record)))
         .chain(frames(walls.values()))
+        .chain(frames(policies.values().map(|record| &**record)))
+        .chain(bills(metering))
         .chain(frames(domains.values()))
         .chain(frames(answers.iter().map(|answer| &**answer)))
         .chain(frames(audit.iter().map(|entry| &**entry)))
@@ -318,6 +337,11 @@ impl State {
         }
         take!(self, kind, frame,
             CaRecord => |r| self.cas.insert(Digest::of(&r.cert_der), r),
+            PolicyRecord => |r| self.policies.insert(r.key.clone(), r.into()),
+            BillLineV1 => |r| self.metering.lines.insert(r.0, r.1),
+            HeirV1 => |r| self.metering.heirs.insert(r.0, r.1),
+            LastBatchV1 => |r| self.metering.batches.insert(r.0, r.1),
+            ClosedUsageV1 => |r| self.metering.waiting.push_back(r.into()),
             NodeRecord => |r| self.nodes.insert(r.id, r),
             AbsenceRecord => |r| self.absences.insert(r.node, r),
             PlacedRecord => |r| self.placed.insert(r.node, r),

@@ -32,7 +32,7 @@ const LINES: [(&str, &str); 13] = [
 ];
 
 /// Situations that a long swarm of whole nodes under all faults must reach.
-pub const SITUATIONS: [&str; 96] = [
+pub const SITUATIONS: [&str; 98] = [
     "balanced",
     "copies-compared",
     "copies-damaged",
@@ -103,8 +103,10 @@ pub const SITUATIONS: [&str; 96] = [
     "taken-over",
     "takeovers",
     "thawed",
+    "told-again",
     "torn",
     "updated",
+    "usage-told",
     "used-token-refused",
     "verdict-asked",
     "volume-copy-killed-in-preflight",

@@ -24,7 +24,8 @@ use fabric::limits::LEASE_FREEZE_MARGIN;
 use fabric::model::{MachineSpec, MachineState, MachineStatus};
 use fabric::seams::Clock;
 use smartnode_runtime::{
-    Duplex, ExecStream, Frozen, KeptDisk, Launch, Limits, LogLine, LogQuery, Moment, Observed, Runtime, RuntimeError,
+    Duplex, ExecStream, Frozen, KeptDisk, Launch, Limits, LogLine, LogQuery, Meters, Moment, Observed, Runtime,
+    RuntimeError,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
@@ -517,6 +518,12 @@ fn down(id: MachineId) -> RuntimeError {
 impl Runtime for FakeRuntime {
     async fn list(&self) -> Result<Vec<Observed>, RuntimeError> {
         self.with_all(|machines| Ok(machines.values().map(Machine::observed).collect()))
+    }
+
+    async fn meters(&self) -> Vec<(MachineId, Meters)> {
+        let of = |machine: &Machine| (machine.launch.id, Meters { memory_bytes: 1 << 20, ..Meters::default() });
+        self.with_all(|machines| Ok(machines.values().filter(|machine| machine.up).map(of).collect()))
+            .unwrap_or_default()
     }
 
     async fn prepare(&self, launch: &Launch) -> Result<(), RuntimeError> {

@@ -24,5 +24,6 @@ pub mod registry;
 pub mod report;
 pub mod runtimes;
 pub mod tenants;
+pub mod web;
 
 pub use cluster::{Cluster, Reply, smartnode};

@@ -149,6 +149,7 @@ fn packages_depend_in_one_direction() {
         ("node/kv", "fabric"),
         ("node/api", "fabric netvirt kv"),
         ("node/console", ""),
+        ("node/outward", ""),
         ("node/door", "fabric netvirt"),
         ("node/lab", "fabric netvirt runtime"),
         ("node/settings", "fabric api"),
@@ -156,19 +157,22 @@ fn packages_depend_in_one_direction() {
         ("node/backup", "fabric raft-store storage kv settings"),
         ("node/member", "fabric raft-store netvirt runtime storage api settings"),
         ("node/machines", "fabric raft-store netvirt runtime storage api settings backup member"),
-        ("node/traffic", "fabric raft-store netvirt runtime kv api door settings member machines"),
+        ("node/traffic", "fabric raft-store netvirt runtime kv api door outward settings member machines"),
         ("node/tend", "fabric raft-store runtime api settings member machines traffic"),
         (
             "node/backend",
-            "fabric raft-store netvirt runtime storage kv api door settings deploy backup member machines traffic tend",
+            "fabric raft-store netvirt runtime storage kv api door outward settings deploy backup member machines traffic tend",
         ),
         (
             "node/daemon",
-            "fabric raft-store netvirt runtime storage kv api console settings backup member machines traffic tend backend",
+            "fabric raft-store netvirt runtime storage kv api console outward settings backup member machines traffic tend backend",
         ),
         ("node/cli", "compose fabric platform netvirt runtime storage kv api lab settings deploy backup"),
         ("node", "fabric runtime daemon cli"),
-        ("sim", "fabric raft-store netvirt runtime storage api settings member machines traffic backend daemon"),
+        (
+            "sim",
+            "fabric raft-store netvirt runtime storage api outward settings member machines traffic backend daemon",
+        ),
         ("tests", "fabric raft-store netvirt lab cli"),
     ];
     let workspace = fs::read_to_string(root().join("Cargo.toml")).unwrap();

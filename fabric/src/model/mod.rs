@@ -13,6 +13,7 @@ mod node;
 mod options;
 mod overlay;
 mod service;
+mod usage;
 mod volume;
 mod walls;
 
@@ -24,5 +25,6 @@ pub use node::*;
 pub use options::*;
 pub use overlay::*;
 pub use service::*;
+pub use usage::*;
 pub use volume::*;
 pub use walls::*;

@@ -225,6 +225,8 @@ pub struct TenantBoundsV1 {
     pub node_disk_bytes: Option<u64>,
     /// See [`BoundV1::TrafficBytes`].
     pub traffic_bytes: Option<u64>,
+    /// A budget that stops machines is used up.
+    pub is_over_budget: bool,
 }
 /// Current version of these bounds.
 pub type TenantBounds = TenantBoundsV1;

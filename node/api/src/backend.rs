@@ -10,7 +10,9 @@ mod deployments;
 mod history;
 mod images;
 mod kept;
+mod logins;
 mod networks;
+mod reports;
 mod secrets;
 mod settings;
 pub(crate) mod views;
@@ -35,7 +37,9 @@ pub use deployments::*;
 pub use history::*;
 pub use images::*;
 pub use kept::*;
+pub use logins::*;
 pub use networks::*;
+pub use reports::*;
 pub use secrets::*;
 pub use settings::*;
 pub use views::*;
@@ -273,13 +277,17 @@ pub trait Backend:
     + HistoryBackend
     + ImageBackend
     + KeptBackend
+    + LogBackend
+    + LoginBackend
     + MachineBackend
     + NetworkBackend
     + OperationBackend
     + SecretBackend
     + ServiceBackend
     + SettingBackend
+    + SinkBackend
     + StreamBackend
+    + UsageBackend
     + VolumeBackend
     + WallBackend
     + 'static

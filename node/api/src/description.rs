@@ -153,6 +153,7 @@ fn parameter_rule(path: &str, name: &str) -> Value {
             json!({ "pattern": "^[0-9a-fA-F]{16}$" })
         }
         "id" if path.starts_with("/v1/operations") => json!({ "pattern": "^[0-9a-fA-F]{32}$" }),
+        "month" => json!({ "pattern": "^(19[7-9][0-9]|[2-8][0-9]{3})-(0[1-9]|1[0-2])$" }),
         "limit" => json!({ "minimum": 1, "maximum": API_LIST_MAX }),
         "label" => json!({ "maxItems": API_LABEL_FILTERS_MAX }),
         "key" => json!({ "minLength": 1, "maxLength": KEY_BYTES_MAX }),

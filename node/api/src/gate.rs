@@ -34,7 +34,7 @@ use super::sessions::{self, CODE, Credential, SESSION, Sessions};
 use crate::limits::*;
 
 /// Paths that need no token.
-pub const OPEN: [&str; 2] = ["/healthz", "/readyz"];
+pub const OPEN: [&str; 5] = ["/healthz", "/readyz", "/v1/login", "/v1/login/begin", "/v1/login/finish"];
 /// The path of the API's description, which is the same for everybody.
 pub const DOCUMENT: &str = "/v1/openapi.json";
 

@@ -20,7 +20,7 @@ pub mod inside;
 pub mod limits;
 mod metrics;
 mod port;
-mod redact;
+pub mod redact;
 mod respond;
 mod rights;
 mod router;

@@ -20,8 +20,8 @@ use super::extract::Routes;
 use super::failure::{Class, Failure};
 use super::gate::DOCUMENT;
 use super::handlers::{
-    Shared, access, apps, backup, chunks, cluster, disks, doors, history, images, kept, kv, machines, networks, nodes,
-    projects, secrets, service, sessions, streams, tenants, terminals, volumes, walls,
+    Shared, access, apps, backup, chunks, cluster, disks, doors, history, images, kept, kv, logins, logs, machines,
+    networks, nodes, projects, secrets, service, sessions, sinks, streams, tenants, terminals, usage, volumes, walls,
 };
 
 fn table() -> OpenApiRouter<Shared> {
@@ -30,6 +30,8 @@ fn table() -> OpenApiRouter<Shared> {
         .merge(of_access())
         .merge(of_deployments())
         .merge(of_console())
+        .merge(of_reports())
+        .merge(of_logins())
         .routes(routes!(cluster::healthz))
         .routes(routes!(cluster::readyz))
         .routes(routes!(cluster::metrics_text))
@@ -141,6 +143,29 @@ fn of_console() -> OpenApiRouter<Shared> {
         .routes(routes!(history::of_tenant))
         .routes(routes!(history::of_service))
         .routes(routes!(history::of_machine))
+}
+
+fn of_reports() -> OpenApiRouter<Shared> {
+    OpenApiRouter::new()
+        .routes(routes!(sinks::list))
+        .routes(routes!(sinks::put, sinks::delete))
+        .routes(routes!(sinks::test))
+        .routes(routes!(sinks::alarms))
+        .routes(routes!(sinks::mute))
+        .routes(routes!(usage::report))
+        .routes(routes!(usage::set_prices))
+        .routes(routes!(usage::set_budget, usage::delete_budget))
+        .routes(routes!(logs::search))
+        .routes(routes!(logs::retention, logs::set_retention))
+}
+
+fn of_logins() -> OpenApiRouter<Shared> {
+    OpenApiRouter::new()
+        .routes(routes!(logins::ways))
+        .routes(routes!(logins::begin))
+        .routes(routes!(logins::finish))
+        .routes(routes!(logins::sso, logins::set_sso, logins::delete_sso))
+        .routes(routes!(logins::set_door))
 }
 
 fn of_access() -> OpenApiRouter<Shared> {

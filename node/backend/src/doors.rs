@@ -37,6 +37,7 @@ fn domains(state: &State, tenant: &Name, is_ready: impl Fn(&MachineOnNode) -> bo
         certificate: state.certificate_for(tenant, host).map(|record| shown(record)),
         domain: host.to_owned(),
         machines: Vec::new(),
+        login: state.policy(raft_store::command::PolicyKind::Door, Some(tenant), host).is_some(),
         requests_per_second: None,
     };
     for machine in state.machines_with_domains().filter(|machine| machine.tenant == *tenant) {

@@ -164,7 +164,7 @@ pub fn told(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<Ev
         "begin-trouble" => ("unwell", format!("not well: {more}")),
         "end-trouble" => ("well-again", format!("over: {more}")),
         "remove-node" if !more.is_empty() => ("remove-node", format!("{}: remove node {about}, {more}", entry.subject)),
-        "stage-order" | "claim-order" | "step-order" | "note-door" => return None,
+        "stage-order" | "claim-order" | "step-order" | "note-door" | "note-policies" | "report-usage" => return None,
         "begin-order" => ("deployment-begun", format!("{} changes {about}", entry.subject)),
         "end-order" => ("deployment-done", format!("the change of {about} is done")),
         "fail-order" => ("deployment-failed", format!("the change of {about} has failed")),

@@ -18,6 +18,8 @@ use smartnode_machines::history::{Figures, Reading, STEP_MS, Span, Subject, add}
 use smartnode_member::asks;
 use smartnode_member::liveness::liveness;
 use smartnode_member::starting::{Starting, started};
+use smartnode_runtime::Meters;
+use tokio::sync::watch;
 
 use super::NodeBackend;
 
@@ -50,8 +52,9 @@ fn groups(state: &State, machine: MachineId) -> Vec<Subject> {
     service.into_iter().chain([Subject::Tenant(record.tenant.clone())]).collect()
 }
 
-/// Takes a sample whenever a step of the wall clock ends, so that those of all nodes are about the same time. Never returns.
-pub async fn sample(backend: NodeBackend) {
+/// Takes a sample whenever a step of the wall clock ends, so that those of all nodes are about the same time. Its meters also go
+/// to `read`. Never returns.
+pub async fn sample(backend: NodeBackend, read: watch::Sender<BTreeMap<MachineId, Meters>>) {
     let NodeBackend { cluster, hosting, traffic, .. } = &backend;
     loop {
         tokio::time::sleep(Duration::from_millis(STEP_MS - cluster.now_ms() % STEP_MS)).await;
@@ -61,6 +64,7 @@ pub async fn sample(backend: NodeBackend) {
             steady_ms: cluster.started.elapsed().as_millis() as u64,
             requests: traffic.door.told.of_door(cluster.me),
         };
+        read.send_replace(reading.meters.clone());
         cluster.ledger.read(|state| hosting.history.note(ended, reading, |machine| groups(state, machine)));
     }
 }

@@ -23,22 +23,27 @@ mod kept;
 mod later;
 mod leaving;
 pub mod local_token;
+mod logins;
+mod logs;
 mod machines;
 mod networks;
 pub mod orders;
+mod policies;
 mod recovery;
 mod secrets;
 mod services;
 mod settings;
+pub mod sinks;
 mod site;
 mod status;
 mod streams;
+pub mod usage;
 mod views;
 mod volumes;
 mod walls;
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -56,7 +61,9 @@ use smartnode_kv::ask::{AnswerV1, AskV1};
 use smartnode_machines::context::Context;
 use smartnode_machines::hosting::Hosting;
 use smartnode_machines::operations::{Begun, Progress, Request};
+use smartnode_machines::usage::UsageMeter;
 use smartnode_member::cluster::Cluster;
+use smartnode_outward::Post;
 use smartnode_traffic::context as traffic;
 use tokio::sync::watch;
 
@@ -82,14 +89,36 @@ pub struct NodeBackend {
     /// The rate of writes by tenant.
     writes: Arc<Pace<Name>>,
     uploaded: Arc<chunks::Uploaded>,
+    post: Arc<dyn Post>,
+    /// Apart from that of front doors, whose visitors must not keep people from the admin port.
+    oidc: Arc<smartnode_outward::oidc::Oidc>,
+    usage: Arc<Mutex<UsageMeter>>,
 }
 
 impl NodeBackend {
     /// Over a started node; `changes` grows with everything that a waiting client could wait for.
-    pub fn new(context: Arc<Context>, traffic: Arc<traffic::Context>, changes: watch::Receiver<u64>) -> Self {
+    pub fn new(
+        context: Arc<Context>,
+        traffic: Arc<traffic::Context>,
+        changes: watch::Receiver<u64>,
+        post: Arc<dyn Post>,
+    ) -> Self {
         let (cluster, hosting) = (context.cluster.clone(), context.hosting.clone());
         let (writes, token, uploaded) = (Arc::new(Pace::new(WRITE_BURST, WRITE_BURST)), Arc::default(), Arc::default());
-        NodeBackend { cluster, hosting, context, traffic, changes, token, turn: None, writes, uploaded }
+        NodeBackend {
+            cluster,
+            hosting,
+            context,
+            traffic,
+            changes,
+            token,
+            turn: None,
+            writes,
+            uploaded,
+            post,
+            oidc: Arc::default(),
+            usage: Arc::default(),
+        }
     }
 
     fn actor(&self, caller: &Caller) -> Result<Actor> {

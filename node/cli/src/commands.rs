@@ -26,8 +26,11 @@ use super::network::NetworkCommand;
 use super::node::NodeCommand;
 use super::recover::RecoverArgs;
 use super::run::RunArgs;
+use super::search::RetentionArgs;
 use super::secret::SecretCommand;
 use super::service::ServiceCommand;
+use super::sink::{AlarmCommand, SinkCommand};
+use super::sso::SsoCommand;
 use super::streams::EventsArgs;
 use super::tenant::TenantCommand;
 use super::terminal::ExecArgs;
@@ -35,6 +38,7 @@ use super::token::TokenCommand;
 use super::top::TopArgs;
 use super::ui::UiArgs;
 use super::unit::UnitCommand;
+use super::usage::{BudgetCommand, PriceCommand, UsageArgs};
 use super::volume::{SnapshotCommand, VolumeCommand};
 
 /// The text after the list of commands.
@@ -155,6 +159,9 @@ pub enum Command {
     /// Manage the members of a tenant, who are people and programs with a role in it
     #[command(subcommand)]
     Member(MemberCommand),
+    /// Manage the provider through which people log in (OpenID Connect)
+    #[command(subcommand)]
+    Sso(SsoCommand),
     /// Log in to clusters of which this host is no node, and choose one of them
     #[command(subcommand)]
     Context(ContextCommand),
@@ -164,6 +171,22 @@ pub enum Command {
     CanI(CanIArgs),
     /// Show what has happened in the cluster
     Events(EventsArgs),
+    /// List what is not well, and mute it
+    #[command(subcommand)]
+    Alarm(AlarmCommand),
+    /// Manage sinks, which are told alarms, events and logs: webhooks, chats, mail, syslog, AMQP
+    #[command(subcommand)]
+    Sink(SinkCommand),
+    /// Show or change how much of a tenant's logs outlives its machines
+    LogRetention(RetentionArgs),
+    /// Show what tenants have used in a month, and what it costs; also with -o csv and -o focus
+    Usage(UsageArgs),
+    /// Manage the prices of usage
+    #[command(subcommand)]
+    Price(PriceCommand),
+    /// Manage what tenants may spend in a month
+    #[command(subcommand)]
+    Budget(BudgetCommand),
     /// Export who has asked for what, and check such an export
     #[command(subcommand)]
     Audit(AuditCommand),

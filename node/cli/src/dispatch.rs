@@ -6,6 +6,7 @@ use smartnode_settings::error::{CliError, Exit};
 use super::commands::{Cli, Command};
 use super::daemon::Daemon;
 use super::door::CertificateCommand;
+use super::flags::Output;
 use super::machine::MachineCommand;
 use super::member::MemberCommand;
 use super::network::NetworkCommand;
@@ -26,6 +27,11 @@ pub fn dispatch(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
     if cli.global.idempotency_key.is_some() && !is_known_by_key(&cli.command) {
         return Err(CliError::new(Exit::Usage, "this command does not accept --idempotency-key; nothing was done")
             .hint("only commands that change the cluster accept it: run this one without it"));
+    }
+    if matches!(cli.global.output, Output::Csv | Output::Focus) && !matches!(cli.command, Command::Usage(_)) {
+        return Err(
+            CliError::new(Exit::Usage, "only usage prints csv and focus").hint("use -o table, json, yaml or name")
+        );
     }
     if cli.global.tenant_is_typed && matches!(&cli.command, Command::Token(token) if token.admits_hosts()) {
         let words = "a join token admits hosts to the whole cluster, not users to a tenant; none was made";
@@ -150,6 +156,13 @@ pub async fn client(mut session: Session, command: Command) -> Result<u8, CliErr
         Command::CanI(asked) => return member::can_i(session, asked).await,
         Command::Tenant(tenant) => tenant::run(session, tenant).await,
         Command::Events(events) => streams::events(session, events).await,
+        Command::Alarm(command) => super::sink::alarm(session, command).await,
+        Command::Sink(command) => super::sink::run(session, command).await,
+        Command::LogRetention(args) => super::search::retention(session, args).await,
+        Command::Usage(args) => super::usage::run(session, args).await,
+        Command::Price(command) => super::usage::price(session, command).await,
+        Command::Budget(command) => super::usage::budget(session, command).await,
+        Command::Sso(command) => super::sso::run(session, command).await,
         Command::App(app) => app::run(session, app).await,
         Command::Node(node) => node::run(session, node).await,
         Command::Machine(machine) => return machine::run(session, machine).await,

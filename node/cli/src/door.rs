@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
 use smartnode_api::client::segment;
-use smartnode_api::types::{Certificate, Domain, DomainMachine, GiveCertificate};
+use smartnode_api::types::{Certificate, Domain, DomainMachine, DoorLogin, GiveCertificate, SetDoorLogin};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit};
 
@@ -28,6 +28,14 @@ pub enum DoorCommand {
     /// List the domains of a tenant, where they lead, and what is asked of them
     #[command(visible_alias = "ls")]
     List,
+    /// Say who gets through to a domain, also before anything has it
+    Update {
+        /// Name of the host.
+        domain: String,
+        /// members lets only people with a role in the tenant through, and tells programs who they are; none lets everybody
+        #[arg(long, value_name = "WHO", value_parser = ["members", "none"])]
+        login: String,
+    },
 }
 
 /// `certificate`.
@@ -91,7 +99,7 @@ impl Row for Domain {
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let ready = self.machines.iter().filter(|machine| machine.ready).count();
         vec![
-            self.domain.clone(),
+            format!("{}{}", self.domain, if self.login { " (members)" } else { "" }),
             leads(&self.machines),
             format!("{ready}/{}", self.machines.len()),
             self.certificate.as_ref().map_or_else(|| "none".into(), |certificate| validity(certificate, now_ms)),
@@ -113,7 +121,13 @@ impl Row for Certificate {
 
 /// `door`.
 pub async fn run(session: &mut Session, command: DoorCommand) -> Result<(), CliError> {
-    let DoorCommand::List = command;
+    if let DoorCommand::Update { domain, login } = command {
+        let (login, who) =
+            if login == "none" { (DoorLogin::None, "everybody") } else { (DoorLogin::Members, "members alone") };
+        let path = session.tenant_path(&format!("domains/{}/login", segment(&domain)));
+        session.write::<_, SetDoorLogin>(Method::PUT, &path, &SetDoorLogin { login }).await?;
+        return session.say_done(&format!("{domain} is for {who}"));
+    }
     let path = session.tenant_path("domains");
     output::list(session.global.output, &list_all::<Domain>(session, &path, &list_query(&ListArgs::default())).await?)
 }
@@ -162,7 +176,8 @@ mod tests {
         let certificate =
             Certificate { domain: domain.clone(), given: false, until_ms: Some(3 * hour), trouble: None, revision: 1 };
         let machines = vec![machine("", "web", true), machine("", "web-2", false), machine("/api", "api", true)];
-        let mut row = Domain { domain, machines, certificate: Some(certificate), requests_per_second: Some(12.34) };
+        let mut row =
+            Domain { login: false, domain, machines, certificate: Some(certificate), requests_per_second: Some(12.34) };
         let cells = ["shop.example.org", "web, web-2, /api api", "2/3", "ordered, 1h 0m left", "12.3"];
         assert_eq!(row.cells(2 * hour), cells);
         assert_eq!(row.cells(3 * hour)[3], "ordered, expired");

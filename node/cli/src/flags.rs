@@ -21,6 +21,12 @@ pub enum Output {
     Yaml,
     /// Only names, one per line.
     Name,
+    /// For `usage`: a row for each line.
+    #[value(hide = true)]
+    Csv,
+    /// For `usage`: the same with the columns of FOCUS.
+    #[value(hide = true)]
+    Focus,
 }
 
 /// Flags of every command.

@@ -55,6 +55,9 @@ pub struct LoginArgs {
     /// --ca
     #[arg(long, value_name = "DIGITS")]
     fingerprint: Option<Digest>,
+    /// Log in at the cluster's provider in a browser, on any device, instead of by a token
+    #[arg(long)]
+    sso: bool,
 }
 
 /// A line of `context list`.
@@ -148,7 +151,7 @@ fn in_use(global: &Global, name: &str) -> String {
     }
 }
 
-async fn login(global: &Global, LoginArgs { url, name, fingerprint }: LoginArgs) -> Result<()> {
+async fn login(global: &Global, LoginArgs { url, name, fingerprint, sso }: LoginArgs) -> Result<()> {
     let name = name.unwrap_or_else(|| name_of(&url));
     if !saved::is_name(&name) {
         return Err(CliError::new(Exit::Usage, "the name of a context has letters, digits, '-', '_' and '.'")
@@ -160,7 +163,14 @@ async fn login(global: &Global, LoginArgs { url, name, fingerprint }: LoginArgs)
         (None, Some(path)) => Some(named_cas(path)?),
         (None, None) => None,
     };
+    let client = |token: Option<String>| match (&url, &ca, Client::new(url.clone(), token)) {
+        (Address::Tls(_), Some(ca), client) => Ok(client.trusting(ca.clone())),
+        (Address::Tls(_), None, client) => client.trusting_this_host(),
+        // Without TLS, the client sends the token to this host's own node alone.
+        (.., client) => Ok(client),
+    };
     let token = match global.token_file.as_deref().filter(|path| path.as_os_str() != "-") {
+        _ if sso => super::sso::log_in(&mut client(None)?, global.tenant.clone()).await?,
         Some(path) => named_token(path)?,
         None if stdin().is_terminal() => text::pasted(&unseen("API token")?),
         None => text::pasted(&first_line_of_stdin()?),
@@ -169,13 +179,7 @@ async fn login(global: &Global, LoginArgs { url, name, fingerprint }: LoginArgs)
         return Err(CliError::new(Exit::Usage, "there was no token to read")
             .hint("paste it, pipe it in, or name its file: --token-file FILE"));
     }
-    let client = Client::new(url.clone(), Some(token.clone()));
-    let mut client = match (&url, &ca) {
-        (Address::Tls(_), Some(ca)) => client.trusting(ca.clone()),
-        (Address::Tls(_), None) => client.trusting_this_host()?,
-        // Without TLS, the client sends the token to this host's own node alone.
-        _ => client,
-    };
+    let mut client = client(Some(token.clone()))?;
     let me: WhoAmI = client.get("/v1/whoami").await.map_err(|failure| match failure.class {
         Class::Denied if ca.is_none() => {
             failure.hint("name the CA: --fingerprint, as smartnode token create --api prints it")

@@ -154,7 +154,7 @@ impl Session {
     pub fn say_done(&self, words: &str) -> Result<(), CliError> {
         let done = !self.global.dry_run;
         match self.global.output {
-            Output::Json | Output::Yaml => {
+            Output::Json | Output::Yaml | Output::Csv | Output::Focus => {
                 output::inspect(self.global.output, &serde_json::json!({ "done": done, "message": words }), "")
             }
             Output::Table | Output::Name => {

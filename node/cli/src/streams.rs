@@ -74,7 +74,7 @@ fn print_event(output: Output, event: &Event) -> Result<bool> {
         }
         Output::Name => format!("{}\n", event.cursor),
         // One document per line, so that a reader can process it at once.
-        Output::Json => serde_json::to_string(event).unwrap_or_default() + "\n",
+        Output::Json | Output::Csv | Output::Focus => serde_json::to_string(event).unwrap_or_default() + "\n",
         Output::Yaml => output::document(event),
     })
 }

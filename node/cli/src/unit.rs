@@ -69,7 +69,7 @@ fn unit(program: &Path, data_dir: &Path, config: Option<&Path>) -> String {
 /// Reports the change, or in a dry run the planned change with the text of the unit.
 fn tell(global: &Global, path: &Path, words: &str, text: Option<&str>) -> Result<(), CliError> {
     match global.output {
-        Output::Json | Output::Yaml => {
+        Output::Json | Output::Yaml | Output::Csv | Output::Focus => {
             let shape = json!({ "done": !global.dry_run, "unit": path, "message": words, "text": text });
             output::inspect(global.output, &shape, "")
         }

@@ -54,6 +54,23 @@ export async function logIn(secret) {
   if (/[^!-~]/.test(secret)) throw { detail: 'A token has no spaces or special characters: copy it again' };
   keep(KEY, own = (await ask('POST', 'v1/session', { headers: { Authorization: `Bearer ${secret}` } })).key);
 }
+// A login at the provider. This tab alone remembers it, so any voter can finish it.
+const SSO = 'login', here = () => location.origin + location.pathname;
+export async function beginSso() {
+  const { url, verifier, state } = await ask('POST', 'v1/login/begin', { body: { redirect_uri: here() } });
+  sessionStorage.setItem(SSO, JSON.stringify({ verifier, state, hash: location.hash }));
+  location.assign(url);
+}
+// The token, if the provider has just sent the browser back.
+export function finishSso() {
+  const query = new URLSearchParams(location.search);
+  if (!query.has('state')) return null;
+  const { verifier, state, hash } = JSON.parse(sessionStorage.getItem(SSO)) || {}, code = query.get('code');
+  sessionStorage.removeItem(SSO);
+  history.replaceState(null, '', location.pathname + (hash || ''));
+  if (!code || state !== query.get('state')) return Promise.reject({ detail: 'The provider has not logged you in' });
+  return ask('POST', 'v1/login/finish', { body: { verifier, code, redirect_uri: here() } }).then(({ token }) => token);
+}
 // Without its key the session is of no use, also if the node does not answer.
 export function logOut() {
   leaving = ask('DELETE', 'v1/session').catch(() => {});

@@ -58,13 +58,18 @@ async function enter() {
   outdateAll();
   change({ me, tenant: S.asksFor || me.tenant || 'default', login: { token: '', problem: null } });
 }
-const refused = (problem) => change({ me: null, login: { token: '', problem } });
+function refused(problem) {
+  change({ me: null, login: { token: '', problem } });
+  api.ask('GET', 'v1/login').then(({ sso }) => change({ hasSso: sso }), () => {});
+}
 
 Object.assign(io, {
   send,
   draw() { if (!isDue) requestAnimationFrame(draw); isDue = true; },
   go(address) { location.hash === address ? route() : location.hash = address; },
   logIn: (secret) => api.logIn(secret).then(enter).catch(refused),
+  beginSso: () => api.beginSso().catch(refused),
+  print: () => print(),
   logOut() { api.logOut(); leave(); refused(null); },
   palette: () => change({ palette: { text: '', at: 0 } }),
   focusTitle: () => $('h1')?.focus({ preventScroll: true }),
@@ -115,6 +120,7 @@ if (api.kept('theme')) root.dataset.theme = api.kept('theme');
 measure();
 const resume = () => (api.key() ? enter().catch((problem) => refused(problem.status === 401 ? null : problem)) : refused(null));
 api.onOtherLogin(() => { S.me = undefined; resume(); });
-if (!route()) resume();
+const returned = api.finishSso();
+if (returned) { route(); returned.then(io.logIn, refused); } else if (!route()) resume();
 setInterval(io.draw, 1000); // ages go on
 setInterval(keepUp, 250);

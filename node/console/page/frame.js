@@ -5,6 +5,8 @@ import { form } from './form.js';
 import { banner, overview } from './overview.js';
 import { events } from './events.js';
 import { machineList } from './machines.js';
+import { search } from './search.js';
+import * as alarms from './alarms.js';
 import * as apps from './apps.js';
 import * as domains from './domains.js';
 import * as images from './images.js';
@@ -15,14 +17,16 @@ import * as people from './people.js';
 import * as projects from './projects.js';
 import * as secrets from './secrets.js';
 import * as services from './services.js';
+import * as usage from './usage.js';
 import * as volumes from './volumes.js';
 
 const PAGES = new Map(Object.entries({ // label, view, the kind of its troubles
   overview: ['Overview', overview], machines: ['Machines', (name, tab) => (name ? machine.machine(name, tab) : machineList()), 'machine'],
   services: ['Services', services.services, 'service'], projects: ['Projects', projects.projects], apps: ['Apps', apps.apps], volumes: ['Volumes', volumes.volumes, 'volume'],
   networks: ['Networks', networks.networks], domains: ['Domains', domains.domains, 'certificate'], images: ['Images', images.images], secrets: ['Secrets', secrets.secrets],
-  nodes: ['Nodes', nodes.nodesPage, 'node'], events: ['Events', events], tenants: ['Tenants', people.tenants, 'tenant'], people: ['Members', people.people] }));
-export const FORMS = new Map([apps, domains, images, machine, networks, nodes, people, projects, secrets, services, volumes].flatMap((part) => Object.entries(part.forms)));
+  nodes: ['Nodes', nodes.nodesPage, 'node'], alarms: ['Alarms', alarms.alarms], events: ['Events', events], logs: ['Logs', search], usage: ['Usage', usage.usage],
+  tenants: ['Tenants', people.tenants, 'tenant'], people: ['Members', people.people] }));
+export const FORMS = new Map([alarms, apps, domains, images, machine, networks, nodes, people, projects, secrets, services, usage, volumes].flatMap((part) => Object.entries(part.forms)));
 export const pages = () => [...PAGES].filter(([kind]) => kind !== 'nodes' || seesCluster());
 
 function view() {
@@ -37,6 +41,7 @@ function view() {
 function login() {
   const onsubmit = (e) => { e.preventDefault(); io.logIn(S.login.token.trim()); };
   return h('main.login', { key: 'login' }, h('div.page', page('Log in', { sub: S.form && 'What you have typed is kept.' }, S.login.problem && h('div', { role: 'alert' }, answer('warn', told(S.login.problem))),
+    S.hasSso && h('p', { key: 'sso' }, h('button', { onclick: () => io.beginSso() }, 'Single sign-on')),
     h('form', { key: 'form', onsubmit }, h('div.field', h('label', { for: 'token' }, 'Token'),
       h('input', { id: 'token', type: 'password', autocomplete: 'off', required: true, value: S.login.token, oninput: (e) => { S.login.token = e.target.value; } }),
       h('p.note', 'The browser does not keep it.')), h('button.main', 'Log in')),

@@ -10,7 +10,7 @@ export const S = {
   events: [], // the newest first
   lost: null, // since when the node does not answer
   deaf: null, // why it refuses to send events
-  login: { token: '', problem: null }, form: null, log: null, wantedLog: null,
+  hasSso: false, login: { token: '', problem: null }, form: null, log: null, wantedLog: null,
   menu: false, said: '', find: '', only: 'all', sort: 'state', up: true, row: 0, top: 0, height: 900, narrow: false,
   hover: null, since: '1h', whole: '', program: '', reader: false, trace: {},
 };

@@ -394,6 +394,7 @@ fn parts(
         layers: Arc::new(HostLayers::new(layer, data.join("staging"), clock)),
         volumes: Arc::new(volumes.keeping_out(options.admin_socket.clone())),
         ports: Arc::new(HostPorts),
+        post: Arc::new(smartnode_outward::HostPost),
         overlay,
         runtime,
         images: Box::new(move |transport| match ImageStore::open(&images, transport, IMAGE) {

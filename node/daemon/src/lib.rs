@@ -26,22 +26,25 @@ use fabric::transport::{Transport, TransportConfig};
 use raft_store::command::Envelope;
 use raft_store::ledger::{Ledger, LedgerConfig, Registration};
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
-use smartnode_backend::{NodeBackend, backup, chunks, guests, orders};
+use smartnode_backend::sinks::sending;
+use smartnode_backend::{NodeBackend, backup, chunks, guests, orders, usage};
 use smartnode_machines::context::Context;
 use smartnode_machines::hosting::Hosting;
 use smartnode_machines::lease::Lease;
 use smartnode_machines::moving::marker::Notes;
 use smartnode_machines::operations::Operations;
 use smartnode_machines::reconcile::held::Held;
-use smartnode_machines::{bounds, cleanup, copies, crashes, guard, moving, pool, reconcile, room, volumes};
+use smartnode_machines::{bounds, cleanup, copies, crashes, guard, logs, moving, pool, reconcile, room, volumes};
 use smartnode_member::address::{self, Advertised};
 use smartnode_member::cluster::Cluster;
 use smartnode_member::host::Host;
 use smartnode_member::start::{NodeConfig, StartError, known_peers, trusted};
 use smartnode_member::{clones, peers, renewal, trust};
+use smartnode_outward::Post;
 use smartnode_runtime::Runtime;
 use smartnode_settings::dir::{self, ClusterFile, DirError};
 use smartnode_storage::images::service::Images;
+use smartnode_storage::logs::LogStore;
 use smartnode_storage::transfer::Layers;
 use smartnode_storage::volumes::Volumes;
 use smartnode_tend::troubles::{news, own};
@@ -75,6 +78,8 @@ pub struct Parts {
     pub overlay: Overlay,
     /// Makes the image store, which fetches through the transport.
     pub images: MakeImages,
+    /// Carries messages to sinks.
+    pub post: Arc<dyn Post>,
 }
 
 /// A running node. Dropping it stops its tasks; [`Node::stop`] also tells peers.
@@ -100,6 +105,7 @@ struct TaskInputs {
     file: ClusterFile,
     declared: announce::Declared,
     credentials: Credentials,
+    post: Arc<dyn Post>,
     ports: Arc<dyn Ports>,
     ports_kept: BTreeSet<u16>,
     /// The address on which the node listens, if its advertised address follows the host's.
@@ -174,6 +180,8 @@ fn traffic_of(cluster: &Cluster, hosting: &Hosting, (overlay, seams): (&Overlay,
         kv: kv::replica(cluster, hosting, &seams.disk),
         overlay: overlay.clone(),
         door: Default::default(),
+        oidc: Default::default(),
+        entropy: seams.entropy.clone(),
         cluster: cluster.clone(),
         hosting: hosting.clone(),
     })
@@ -183,6 +191,21 @@ fn traffic_of(cluster: &Cluster, hosting: &Hosting, (overlay, seams): (&Overlay,
 fn resume(context: &Arc<Context>) -> std::io::Result<()> {
     moving::driver::resume(context)?;
     reconcile::driver::resume(context)
+}
+
+/// Starts the tasks that count what machines use, keep their logs, and tell sinks.
+fn report(tasks: &mut JoinSet<()>, context: &Arc<Context>, backend: &NodeBackend) {
+    let (read, readings) = watch::channel(Default::default());
+    tasks.spawn(smartnode_backend::history::sample(backend.clone(), read));
+    tasks.spawn(usage::counting::run(backend.clone(), readings));
+    tasks.spawn(usage::judge_budgets(backend.clone()));
+    tasks.spawn(sending::run(backend.clone()));
+    tasks.spawn(sending::watch_leader(backend.clone()));
+    if let Some(data) = context.seams.disk.path() {
+        let _ = context.hosting.logs.store.set(Arc::new(LogStore::new(data)));
+        tasks.spawn(logs::ship::run(context.clone()));
+        tasks.spawn(logs::keep::prune(context.clone()));
+    }
 }
 
 impl Node {
@@ -259,7 +282,7 @@ impl Node {
         });
         resume(&context)?;
         let (ports, ports_kept, follows) = (parts.ports, config.ports_kept, standing.follows);
-        let begun = TaskInputs { file, declared, credentials, ports, ports_kept, follows };
+        let begun = TaskInputs { file, declared, credentials, post: parts.post, ports, ports_kept, follows };
         Ok(Self::run((context, traffic), &starts, begun))
     }
 
@@ -267,7 +290,7 @@ impl Node {
     fn run((context, traffic): (Arc<Context>, Arc<traffic::Context>), starts: &ServerParts, begun: TaskInputs) -> Node {
         let Context { cluster, hosting, lease, seams, .. } = &*context;
         let (changes, mut tasks) = (watch::Sender::new(0), JoinSet::new());
-        let backend = NodeBackend::new(context.clone(), traffic.clone(), changes.subscribe());
+        let backend = NodeBackend::new(context.clone(), traffic.clone(), changes.subscribe(), begun.post);
         starts.set(&context, &traffic, &backend);
         tasks.spawn(reconcile::driver::run(context.clone()));
         tasks.spawn(wiring::overlay(&traffic));
@@ -293,7 +316,7 @@ impl Node {
         tasks.spawn(kv::run(traffic.clone()));
         tasks.spawn(guests::run(backend.clone()));
         tasks.spawn(orders::tend(backend.clone()));
-        tasks.spawn(smartnode_backend::history::sample(backend.clone()));
+        report(&mut tasks, &context, &backend);
         tasks.spawn(chunks::sweep(backend.clone()));
         tasks.spawn(smartnode_backend::audit::keep(backend.clone()));
         tasks.spawn(smartnode_backend::domains::watch(backend.clone()));

@@ -73,6 +73,9 @@ fn feed_all(body: &[u8]) {
     feed!(smartnode_machines::volumes::sizes::SizeAskV1, smartnode_machines::volumes::sizes::SizeAnswerV1);
     feed!(smartnode_backend::history::HistoryAskV1, smartnode_backend::history::HistoryAnswerV1);
     feed!(FolderAskV1, FolderAnswerV1);
+    feed!(smartnode_backend::usage::UnsentUsageV1, smartnode_machines::logs::keep::KeepLogsV1);
+    feed!(smartnode_storage::logs::LogQueryV1, smartnode_storage::logs::FoundV1);
+    feed!(smartnode_traffic::door::knocks::KnockAskV1, smartnode_traffic::door::knocks::KnockAnswerV1);
     feed!(smartnode_traffic::publish::taken::TakenAskV1, smartnode_traffic::publish::taken::TakenAnswerV1);
     feed!(VolumesAskV2, VolumesAnswerV2, HoldersAskV2, WantingAskV1);
     feed!(BackupAskV1, BackupNewsV1, PlaceAskV1, PlaceAnswerV1);

@@ -13,6 +13,7 @@ use smartnode_machines::moving::marker;
 use smartnode_member::host::RESERVE_FILE;
 use smartnode_settings::config::{CA_FILE, LOCK_FILE, LOG_FILE, LOG_FILE_OLD, SOCKET_FILE};
 use smartnode_storage::images;
+use smartnode_storage::logs;
 
 /// Files of a node, directly in its data directory. A file that is being replaced has `.tmp` or `.new` behind its name.
 const FILES: &[&str] = &[
@@ -33,6 +34,7 @@ const FILES: &[&str] = &[
     marker::DONE,
     marker::GIVEN,
     smartnode_kv::FILE,
+    smartnode_machines::usage::FILE,
 ];
 
 /// A directory of a node, and which names in it are its own.
@@ -42,6 +44,7 @@ type Directory = (&'static str, fn(&str) -> bool);
 const DIRECTORIES: &[Directory] = &[
     (smartnode_backend::audit::DIRECTORY, |name| smartnode_backend::audit::FILES.contains(&name)),
     ("images", |name| images::store::DIRECTORIES.contains(&name)),
+    (logs::DIRECTORY, |name| logs::tenant_of(name).is_some() || name.ends_with(".json")),
     ("machines", |name| first_word(name).parse::<MachineId>().is_ok()),
     ("quarantine", |name| first_word(name).parse::<MachineId>().is_ok()),
     ("staging", |name| first_word(name).parse::<MoveId>().is_ok()),

@@ -30,6 +30,7 @@ use crate::headers::{self, Origin};
 use crate::heard::Heard;
 use crate::limits::*;
 use crate::load::Busy;
+use crate::login::{self, KnockV1, VerdictV1, VisitorV1};
 use crate::pages;
 use crate::pool::{Lent, Pool, Sender};
 use crate::table::{MachinePort, Site, Table, Target, host_of};
@@ -171,10 +172,23 @@ impl Gateway {
             return unread(request, pages::page(StatusCode::SERVICE_UNAVAILABLE));
         };
         let origin = Origin { client: guest.address, scheme, authority: &asked.authority };
-        match guest.ask() {
-            Some(_asking) => self.pass(&guest, origin, asked, request).await,
-            None => unread(request, pages::page(StatusCode::TOO_MANY_REQUESTS)),
+        let Some(_asking) = guest.ask() else { return unread(request, pages::page(StatusCode::TOO_MANY_REQUESTS)) };
+        let mut known = None;
+        if site.has_login {
+            let knock = |knock| self.ways.knock(&site.tenant, &asked.host, knock);
+            let verdict = if let Some(pass) = login::pass_in(&request) {
+                knock(KnockV1::Pass(pass)).await
+            } else {
+                VerdictV1::Refused
+            };
+            match verdict {
+                VerdictV1::Enter(visitor) => known = Some(visitor),
+                VerdictV1::Away => return unread(request, pages::page(StatusCode::SERVICE_UNAVAILABLE)),
+                _ => return login::answer(&format!("{scheme}://{}", asked.authority), request, knock).await,
+            }
         }
+        site.billed.fetch_add(1, Ordering::Relaxed);
+        self.pass(&guest, (origin, known), asked, request).await
     }
 
     /// For whom a request is made: a trusted proxy asks for its clients. None when such a client has too many requests.
@@ -199,7 +213,7 @@ impl Gateway {
     async fn pass(
         &self,
         guest: &Arc<Guest>,
-        origin: Origin<'_>,
+        (origin, known): (Origin<'_>, Option<VisitorV1>),
         asked: &RequestedUrl,
         mut request: Request<Incoming>,
     ) -> Response<Reply> {
@@ -208,6 +222,7 @@ impl Gateway {
         let (mut parts, body) = request.into_parts();
         let body = Upload::new(&parts, body);
         headers::to_machine(&mut parts.headers, origin);
+        known.iter().for_each(|visitor| login::introduce(&mut parts.headers, visitor));
         if !body.is_end_stream() && body.size_hint().exact().is_none() {
             // Without this, hyper sends no body with `GET`, though some services want one.
             parts.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));

@@ -18,6 +18,7 @@ pub mod headers;
 mod heard;
 pub mod limits;
 pub mod load;
+pub mod login;
 pub mod measures;
 mod pages;
 mod pool;
@@ -55,4 +56,7 @@ pub trait Ways: Send + Sync + 'static {
 
     /// Has a machine started for a service that has none: a request for this host and path prefix waits for it.
     async fn wake(&self, host: &str, path: &str);
+
+    /// Decides about what a visitor shows at a host with a login.
+    async fn knock(&self, tenant: &str, host: &str, knock: login::KnockV1) -> login::VerdictV1;
 }

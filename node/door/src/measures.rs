@@ -1,9 +1,11 @@
 //! Metrics of each domain, for `/metrics`.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use fabric::model::Name;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -67,6 +69,8 @@ pub struct Measures {
     answers: Family<Answered, Counter>,
     seconds: Family<Asked, Histogram>,
     known: Mutex<BTreeMap<String, DomainMetrics>>,
+    /// Requests that no bill has yet, by tenant and host.
+    billed: Mutex<BTreeMap<(Name, String), Arc<AtomicU64>>>,
 }
 
 impl Default for Measures {
@@ -75,6 +79,7 @@ impl Default for Measures {
             answers: Family::default(),
             seconds: Family::new_with_constructor(histogram),
             known: Mutex::default(),
+            billed: Mutex::default(),
         }
     }
 }
@@ -90,6 +95,29 @@ impl Measures {
             DomainMetrics { answers: CLASSES.map(answered), seconds: self.seconds.get_or_create_owned(&asked) }
         });
         measured.clone()
+    }
+
+    /// The counter of a tenant's host for the bill.
+    pub fn billed(&self, tenant: &Name, host: &str) -> Arc<AtomicU64> {
+        self.billed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry((tenant.clone(), host.to_owned()))
+            .or_default()
+            .clone()
+    }
+
+    /// The requests since the last call, by tenant and host.
+    pub fn take_requests(&self) -> Vec<((Name, String), u64)> {
+        let mut taken = Vec::new();
+        self.billed.lock().unwrap_or_else(PoisonError::into_inner).retain(|key, counter| {
+            let is_in_use = Arc::strong_count(counter) > 1;
+            taken.extend(
+                Some(counter.swap(0, Ordering::Relaxed)).filter(|count| *count > 0).map(|count| (key.clone(), count)),
+            );
+            is_in_use
+        });
+        taken
     }
 
     /// Forgets domains that are gone.

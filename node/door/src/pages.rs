@@ -10,6 +10,7 @@ use crate::body::Reply;
 fn words(status: StatusCode) -> &'static str {
     match status {
         StatusCode::BAD_REQUEST => "This request cannot be understood.",
+        StatusCode::UNAUTHORIZED => "This is for members: log in at /.smartnode/login.",
         StatusCode::NOT_FOUND => "There is nothing at this address.",
         StatusCode::METHOD_NOT_ALLOWED => "This is not possible here.",
         StatusCode::REQUEST_TIMEOUT => "The request came too slowly.",
@@ -21,7 +22,8 @@ fn words(status: StatusCode) -> &'static str {
     }
 }
 
-fn text(status: StatusCode, body: impl Into<Bytes>) -> Response<Reply> {
+/// A text that no cache keeps.
+pub fn text(status: StatusCode, body: impl Into<Bytes>) -> Response<Reply> {
     let mut response = Response::new(Reply::Words(Some(body.into())));
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -45,6 +47,15 @@ pub fn redirect(reads: bool, location: &str) -> Response<Reply> {
     let status = if reads { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT };
     let mut response = text(status, "");
     response.headers_mut().insert(LOCATION, location);
+    response
+}
+
+/// Sends a browser on, for this once.
+pub fn see_other(location: &str) -> Response<Reply> {
+    let mut response = redirect(true, location);
+    if response.status().is_redirection() {
+        *response.status_mut() = StatusCode::SEE_OTHER;
+    }
     response
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use fabric::ids::{MachineId, NodeId};
 use rustls::sign::CertifiedKey;
@@ -48,6 +49,10 @@ pub struct Site {
     pub measured: DomainMetrics,
     /// Its tenant, whose domains share their places for requests.
     pub tenant: Arc<str>,
+    /// Only the people of its tenant get through.
+    pub has_login: bool,
+    /// Counts its requests for the bill.
+    pub billed: Arc<AtomicU64>,
 }
 
 impl Site {

@@ -50,6 +50,10 @@ struct Machines {
 
 #[async_trait]
 impl Ways for Machines {
+    async fn knock(&self, _: &str, _: &str, _: crate::login::KnockV1) -> crate::login::VerdictV1 {
+        crate::login::VerdictV1::Refused
+    }
+
     async fn connect(&self, place: MachinePort) -> io::Result<Box<dyn Duplex>> {
         let number = usize::from(place.machine.0[0]);
         let manner = self.manners.lock().unwrap()[number];

@@ -3,7 +3,7 @@
 //! Few file systems have quotas, so a disk is measured by walking it. That is done only when the host's disk has lost enough
 //! space for the machine to have reached its cap, and now and then.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fabric::events::Happening;
@@ -65,10 +65,33 @@ fn caps(cluster: &Cluster) -> BTreeMap<MachineId, u64> {
     capped.collect()
 }
 
-/// Watches the disks of machines until the node stops.
+/// Keeps the machines of this node down whose budget is used up, and lets them start when that is over.
+fn hold_budgets(cluster: &Cluster, hosting: &Hosting) {
+    const WHY: &str = "the budget of this month is used up";
+    let here: Vec<_> =
+        cluster.ledger.read(|state| state.machines_on(cluster.me).map(|it| (it.id, it.tenant.clone())).collect());
+    let mut of_tenants = BTreeMap::new();
+    let mut is_over = |tenant| {
+        *of_tenants
+            .entry(tenant)
+            .or_insert_with_key(|it| cluster.ledger.bounds_of(it).is_some_and(|it| it.is_over_budget))
+    };
+    let over: BTreeSet<MachineId> =
+        here.into_iter().filter_map(|(machine, tenant)| is_over(tenant).then_some(machine)).collect();
+    let barred = hosting.room.borrow().barred.clone();
+    for (machine, _) in barred.iter().filter(|(machine, why)| *why == WHY && !over.contains(machine)) {
+        bar(cluster, hosting, *machine, None);
+    }
+    for machine in over.into_iter().filter(|machine| !barred.contains_key(machine)) {
+        bar(cluster, hosting, machine, Some(WHY.to_owned()));
+    }
+}
+
+/// Watches the disks and the budgets of machines until the node stops.
 pub async fn run(cluster: Cluster, hosting: Hosting) {
     let (mut known, mut lost, mut free) = (BTreeMap::<MachineId, Measured>::new(), 0, 0);
     while pause(&cluster, LOOK).await {
+        hold_budgets(&cluster, &hosting);
         let (caps, before) = (caps(&cluster), free);
         free = hosting.host.disk().map_or(0, |disk| disk.free_bytes);
         lost += before.saturating_sub(free);

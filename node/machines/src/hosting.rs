@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use crate::engine::Engine;
 use crate::history::History;
+use crate::logs::state::Logs;
 use crate::readings::Readings;
 use crate::reconcile::backoff::Retries;
 use crate::volumes::copying::Copying;
@@ -68,6 +69,8 @@ pub struct Hosting {
     pub readings: Readings,
     /// What machines have used.
     pub history: History,
+    /// Logs on their way to voters, and those that this node keeps.
+    pub logs: Arc<Logs>,
 }
 
 impl Hosting {
@@ -96,6 +99,7 @@ impl Hosting {
             ailing: watch::Sender::default(),
             readings: Readings::default(),
             history: History::default(),
+            logs: Arc::default(),
         }
     }
 

@@ -5,6 +5,7 @@
 //! of a machine that it runs and to encrypt a client's value. It stores neither.
 
 pub(crate) mod keys;
+pub mod policies;
 
 use fabric::ids::MachineId;
 use fabric::model::{MachineRecord, Name, SecretUse, secret_place};

@@ -5,6 +5,7 @@
 //! directory that the caller names.
 
 pub mod images;
+pub mod logs;
 mod oci;
 pub mod registry;
 pub mod space;

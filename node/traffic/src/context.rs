@@ -1,9 +1,13 @@
 //! The parts of a node that carry traffic: the overlay, front doors, key-value stores.
 
+use std::sync::Arc;
+
+use fabric::seams::Entropy;
 use smartnode_kv::Replica;
 use smartnode_machines::hosting::Hosting;
 use smartnode_member::cluster::Cluster;
 pub use smartnode_member::starting::started;
+use smartnode_outward::oidc::Oidc;
 
 use crate::door::DoorFigures;
 use crate::overlay::driver::Overlay;
@@ -20,6 +24,10 @@ pub struct Context {
     pub kv: Replica,
     /// Rates and metrics of front doors.
     pub door: DoorFigures,
+    /// Asks the provider of logins for front doors.
+    pub oidc: Oidc,
+    /// For the secrets of logins.
+    pub entropy: Arc<dyn Entropy>,
 }
 
 /// These parts of a node that may be starting.

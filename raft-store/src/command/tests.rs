@@ -71,9 +71,16 @@ fn samples() -> Vec<Command> {
     ];
     let of_tenants = samples_of_services().into_iter().chain(samples_of_doors()).chain(samples_of_secrets());
     let troubles = [trouble("db", true), trouble("db", false)];
-    let others =
-        samples_of_settings().into_iter().chain(troubles).chain(samples_of_access()).chain(samples_of_deployments());
-    commands.into_iter().chain(of_tenants).chain(others).chain(samples_of_walls()).collect()
+    let others = samples_of_settings().into_iter().chain(troubles).chain(samples_of_level_4());
+    commands.into_iter().chain(of_tenants).chain(others).collect()
+}
+
+fn samples_of_level_4() -> impl Iterator<Item = Command> {
+    samples_of_access()
+        .into_iter()
+        .chain(samples_of_deployments())
+        .chain(samples_of_walls())
+        .chain(samples_of_policies())
 }
 
 fn samples_of_services() -> Vec<Command> {
@@ -147,6 +154,36 @@ fn samples_of_access() -> [Command; 4] {
         access(AccessAsk::CreateToken(order)),
         access(AccessAsk::RevokeToken { id: TokenId([1; 8]) }),
     ]
+}
+
+fn samples_of_policies() -> Vec<Command> {
+    let key = |kind| PolicyKey::new(kind, Some(&name("sub")), "x");
+    let (text, grants) =
+        (String::from, vec![Grant { group: "devs".into(), tenant: Some(name("sub")), role: AccessRole::Viewer }]);
+    let provider = Provider {
+        issuer: text("a"),
+        client_id: text("b"),
+        sealed: vec![1],
+        scopes: text("c"),
+        groups_claim: text("d"),
+        grants,
+    };
+    let policies = [
+        Policy::Mute { until_ms: 1, reason: text("why") },
+        Policy::Prices { currency: text("EUR"), micros: [2; 9] },
+        Policy::Budget { micros: 3, stops: true },
+        Policy::Logs { bytes: 4, for_ms: 5 },
+        Policy::Provider(provider),
+        Policy::Door,
+    ];
+    let standing = Standing { key: key(PolicyKind::Sink), revision: 6, mark: 7, trouble: Some(text("away")) };
+    let others = [
+        PolicyAsk::Delete(key(PolicyKind::Sink)),
+        PolicyAsk::Test(key(PolicyKind::Sink)),
+        PolicyAsk::Note(vec![standing]),
+    ];
+    let asks = policies.into_iter().map(|it| PolicyAsk::Put { key: key(it.kind()), policy: it }).chain(others);
+    asks.map(policy).chain([put_sink(None, Topic::Logs), usage(8, "sub", 9)]).collect()
 }
 
 fn samples_of_walls() -> [Command; 8] {
@@ -316,6 +353,17 @@ add-domain 3347344981
 lose-proof b8aa7259e3
 release-domain 9a7330c696
 forward-port f1990e0305
+mute-alarm 5fd1992c29
+set-prices 4e4dd6bda0
+set-budget 91853cd49f
+set-log-retention e808468bb4
+set-sso 02e921d756
+require-login 8bcd1e09d2
+delete-sink 4d9df1a04a
+test-sink 6e118013cf
+note-policies 73fa2e2cc2
+put-sink 2aa1ea3261
+report-usage 404f0ac76c
 ";
 
 #[test]

@@ -9,7 +9,7 @@ use fabric::wire::{self, Record, WireError};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Frames;
-use crate::command::AcmeAccount;
+use crate::command::{AcmeAccount, PolicyKind};
 use crate::snapshot::CaKeys;
 use crate::state::{CertificateRecord, State};
 
@@ -43,7 +43,11 @@ pub(crate) struct LeadsV1(Vec<LeadV1>);
 /// Number of targets in a frame; each has some hundred bytes.
 const LEADS_PER_FRAME: usize = 512;
 
-records!(LeadsV1 = (132, 1));
+/// A host behind a login, with its tenant.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LoginV1(pub Name, pub String);
+
+records!(LeadsV1 = (132, 1), LoginV1 = (580, 1));
 
 /// Whether a service gets its next machine without a request for one: its domains stay known until then, and requests
 /// wait.
@@ -85,6 +89,8 @@ pub struct Doors {
     pub certificates: Vec<Arc<CertificateRecord>>,
     /// Accounts for ordering certificates. Workers get them without keys.
     pub accounts: Vec<AcmeAccount>,
+    /// Hosts behind a login, sorted.
+    pub logins: Vec<LoginV1>,
 }
 
 impl Doors {
@@ -121,8 +127,10 @@ impl Doors {
             CaKeys::With => account.clone(),
             CaKeys::Without => AcmeAccount { credentials: None, ..account.clone() },
         };
+        let logins = state.policies_of(PolicyKind::Door);
         Doors {
             at,
+            logins: logins.filter_map(|it| Some(LoginV1(it.key.tenant.clone()?, it.key.name.clone()))).collect(),
             leads: leads.chain(asleep).chain(between).collect(),
             certificates: state.certificates.values().map(certificate).collect(),
             accounts: state.accounts.values().map(account).collect(),
@@ -131,14 +139,16 @@ impl Doors {
 
     /// Whether both have the same records, apart from `at`.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
-        (&self.leads, &self.certificates, &self.accounts) == (&other.leads, &other.certificates, &other.accounts)
+        (&self.leads, &self.certificates, &self.accounts, &self.logins)
+            == (&other.leads, &other.certificates, &other.accounts, &other.logins)
     }
 
     /// The records as frames. `at` is not in them, so the bytes are equal when nothing has changed.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let leads = self.leads.chunks(LEADS_PER_FRAME).map(|some| wire::encode(&LeadsV1(some.to_vec())));
         let certificates = self.certificates.iter().map(|record| wire::encode(&**record));
-        leads.chain(certificates).chain(self.accounts.iter().map(wire::encode)).collect::<Vec<_>>().concat()
+        let (accounts, logins) = (self.accounts.iter().map(wire::encode), self.logins.iter().map(wire::encode));
+        leads.chain(certificates).chain(accounts).chain(logins).collect::<Vec<_>>().concat()
     }
 
     /// Reads the frames back.
@@ -148,6 +158,7 @@ impl Doors {
             let frame = frame?;
             match wire::verify(frame)?.0.kind {
                 LeadsV1::TYPE => doors.leads.extend(wire::decode::<LeadsV1>(frame)?.0),
+                LoginV1::TYPE => doors.logins.push(wire::decode(frame)?),
                 AcmeAccount::TYPE => doors.accounts.push(wire::decode(frame)?),
                 _ => doors.certificates.push(Arc::new(wire::decode(frame)?)),
             }

@@ -67,6 +67,10 @@ fn every_kind_of_record_comes_back() {
     world.ok(claim("default", "example.org", crate::command::Proof::Dns));
     world.ok(deploy("shop", crate::command::DeployAsk::Begin(begin_order(1, 0))));
     world.ok(put_member("default", "anna", AccessRole::Admin));
+    world.ok(put_sink(Some("default"), crate::command::Topic::Usage));
+    world.ok(usage(1, "default", 0));
+    world.ok(Command::CreateTenant { name: name("gone"), parent: Some(name("default")), quota: Default::default() });
+    world.ok(Command::DeleteTenant { name: name("gone"), expected_revision: None });
     world.ok(access(AccessAsk::CreateToken(api_token(1, Some("default"), AccessRole::Viewer))));
     let (actor, key) = (Actor::fabric(node_id(1)), Some(IdempotencyKey([1; 16])));
     world.ask_as(actor, key, put_image("default", "other", 2)).unwrap();
@@ -106,6 +110,8 @@ fn has_every_kind_of_record(state: State) {
         deployments,
         walls,
         domains,
+        policies,
+        metering: Metering { lines, batches, heirs, waiting },
         audit,
         idempotency,
         idempotency_order,
@@ -116,7 +122,15 @@ fn has_every_kind_of_record(state: State) {
     let told = [audit.len(), idempotency.len(), idempotency_order.len()];
     let given = [certificates.len(), accounts.len(), secrets.len(), secret_keys.len()];
     let noted = [former_nodes.len(), troubles.len(), members.len(), api_tokens.len(), deployments.len()];
-    let all = [&counts[..], &more, &told, &given, &noted, &[walls.len(), domains.len()]].concat();
+    let all = [
+        &counts[..],
+        &more,
+        &told,
+        &given,
+        &noted,
+        &[walls.len(), domains.len(), policies.len(), lines.len(), batches.len(), heirs.len(), waiting.len()],
+    ]
+    .concat();
     assert!(settings.index > 0 && all.iter().all(|count| *count > 0), "{all:?}");
 }
 

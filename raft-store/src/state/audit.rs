@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use fabric::ids::{IdempotencyKey, MachineId, NodeId};
-use fabric::limits::{AUDIT_ENTRIES_MAX, IDEMPOTENCY_RECORDS_MAX, IDEMPOTENCY_TTL};
+use fabric::limits::{IDEMPOTENCY_RECORDS_MAX, IDEMPOTENCY_TTL};
 use fabric::model::{Name, Role};
 use fabric::rpc::Refusal;
 
@@ -220,6 +220,7 @@ impl State {
             },
             Trouble(ask) => (troubles::tenant(ask).cloned(), ask.about()),
             Access(ask) => self.subject_of_access(ask),
+            Policy(ask) => (ask.key().and_then(|key| key.tenant.clone()), ask.about()),
             Deploy(deploy) => (Some(deploy.key.tenant.clone()), deploy.about()),
             Wall(ask) => match (&**ask, ask.subject()) {
                 (WallAsk::Dedicate { node, .. } | WallAsk::Door { node, .. }, _) => (None, self.name_of_node(*node)),
@@ -282,9 +283,7 @@ impl State {
         self.settings.audit_head = entry.hash();
         self.settings.audit_count += 1;
         self.audit.push_back(Arc::new(entry));
-        while self.audit.len() > AUDIT_ENTRIES_MAX {
-            self.audit.pop_front();
-        }
+        self.trim_audit();
     }
 
     /// Audit entries after `index`, oldest first. Every node publishes them as the ledger's events.

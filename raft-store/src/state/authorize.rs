@@ -10,7 +10,7 @@ use fabric::rpc::Refusal;
 use super::State;
 use crate::codes;
 use crate::command::{
-    AccessAsk, Actor, Command, CommandV1, DoorAsk, Proof, ServiceAsk, SettingAsk, VolumeCommand, WallAsk,
+    AccessAsk, Actor, Command, CommandV1, DoorAsk, PolicyAsk, Proof, ServiceAsk, SettingAsk, VolumeCommand, WallAsk,
 };
 
 /// The feature level from which on tenants create tenants below themselves that have a limit for volumes.
@@ -67,6 +67,7 @@ impl State {
             // Reports of a node about its own volumes.
             Volume(command) => command.volume().is_some(),
             Wall(ask) => matches!(&**ask, WallAsk::Door { node: subject, .. } if *subject == node),
+            Policy(ask) => matches!(**ask, PolicyAsk::Usage { .. }),
             _ => false,
         }
     }
@@ -145,6 +146,7 @@ impl State {
             },
             Deploy(deploy) => deploy.is_of_clients() && self.is_within(&deploy.key.tenant, actor),
             Wall(ask) => self.allows_of_walls(actor, ask),
+            Policy(ask) => self.allows_of_policies(actor, ask),
             Access(ask) => match &**ask {
                 AccessAsk::PutMember { tenant, .. } | AccessAsk::RemoveMember { tenant, .. } => {
                     self.is_within(tenant, actor)

@@ -29,6 +29,7 @@ impl State {
         self.check_volume_rules()?;
         self.check_secrets()?;
         self.check_access()?;
+        self.check_policies()?;
         self.check_deployments()?;
         self.check_walls()?;
         self.check_bounds()?;
@@ -187,7 +188,7 @@ impl State {
             ("API tokens", self.api_tokens.len(), ACCESS_MAX),
             ("balanced machines", self.settings.later.balanced.len(), BALANCED_MAX),
             ("answers", self.idempotency.len(), IDEMPOTENCY_RECORDS_MAX),
-            ("audit entries", self.audit.len(), AUDIT_ENTRIES_MAX),
+            ("audit entries", self.audit.len(), super::AUDIT_FOR_SINKS_MAX),
         ];
         match bounds.iter().find(|(_, have, max)| have > max) {
             Some((what, have, max)) => Err(format!("{have} {what}, at most {max} are allowed")),

@@ -18,10 +18,12 @@ mod groups;
 mod images;
 mod invariants;
 mod machines;
+mod metering;
 mod moving;
 mod networks;
 mod nodes;
 mod placing;
+mod policies;
 mod records;
 mod secrets;
 mod services;
@@ -53,8 +55,10 @@ pub use deployments::*;
 pub use disks::DISK_AWAY;
 pub use domains::{DomainRecord, DomainRecordV1};
 pub use groups::Company;
+pub use metering::*;
 pub use moving::KeyedMove;
 pub use placing::{move_id_for, unsettled};
+pub use policies::*;
 pub use records::*;
 pub use secrets::*;
 pub use troubles::*;
@@ -62,7 +66,9 @@ pub use walls::{WallRecord, WallRecordV1};
 pub use words::{bytes as words_of_bytes, cores as words_of_cores};
 
 use crate::codes;
-use crate::command::{AcmeAccount, Actor, Command, CommandV1, DeploymentKey, Envelope, Outcome, SecretKey, TroubleKey};
+use crate::command::{
+    AcmeAccount, Actor, Command, CommandV1, DeploymentKey, Envelope, Outcome, PolicyKey, SecretKey, TroubleKey,
+};
 
 /// Position and time of an entry in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,6 +140,10 @@ pub struct State {
     pub walls: OrdMap<Name, WallRecord>,
     /// Domains that tenants own, by name.
     pub domains: OrdMap<String, DomainRecord>,
+    /// Standing orders.
+    pub policies: OrdMap<PolicyKey, Arc<PolicyRecord>>,
+    /// What tenants have used.
+    pub metering: Metering,
     /// The latest audit entries, oldest first. Like the answers below they are shared with copies, since they are many
     /// and never change.
     pub audit: Vector<Arc<AuditEntry>>,
@@ -168,7 +178,9 @@ impl State {
             .and_then(|()| self.check_alone(&envelope.command))
             .and_then(|()| self.execute_within_walls(&entry, envelope));
         self.remember(entry.index, envelope, &result);
-        self.note(entry.index, envelope, subject, &result);
+        if !matches!(&envelope.command, Command::Policy(ask) if ask.key().is_none() && result.is_ok()) {
+            self.note(entry.index, envelope, subject, &result);
+        }
         result
     }
 
@@ -246,6 +258,7 @@ impl State {
             Access(ask) => self.ask_access(ask),
             Deploy(deploy) => self.ask_deploy(actor, deploy),
             Wall(ask) => self.ask_walls(ask),
+            Policy(ask) => self.ask_policy(actor, ask),
         }
     }
 
@@ -277,6 +290,8 @@ impl State {
             deployments: self.deployments.clone(),
             walls: self.walls.clone(),
             domains: self.domains.clone(),
+            policies: self.policies.clone(),
+            metering: self.metering.clone(),
             audit: self.audit.clone(),
             idempotency_order: self.idempotency_order.clone(),
             idempotency: OrdMap::new(),

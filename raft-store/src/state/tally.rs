@@ -13,7 +13,9 @@ use super::domains::hosts;
 use super::walls::WALLS_LEVEL;
 use super::{DeploymentRecord, EntryContext, State, words};
 use crate::codes;
-use crate::command::{AccessAsk, Actor, Command, CommandV1, DeployAsk, Envelope, Outcome, ServiceAsk, WallAsk};
+use crate::command::{
+    AccessAsk, Actor, Command, CommandV1, DeployAsk, Envelope, Outcome, PolicyAsk, ServiceAsk, WallAsk,
+};
 
 /// Bytes of the records of all tenants beyond which tokens can only delete, and beyond which operators can. A new voter takes a
 /// snapshot of at most 1 GiB.
@@ -84,6 +86,7 @@ fn recounted(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
         certificates: |it| &it.tenant, tally(fabric::wire::encode(&**it).len(), &[(Bound::Certificates, 1)]);
         deployments: |it| &it.key.tenant, tally(bytes_of_deployment(it), &[(Bound::Projects, (!it.versions.is_empty() || it.running().is_some()).into())]);
         domains: |it| &it.tenant, tally(0, &[(Bound::Domains, 1)]);
+        policies: |it| &it.key.tenant, tally(fabric::wire::encode(&**it).len(), &[]);
         members: |it| &it.tenant, tally(0, &[]);
         api_tokens: |it| &it.tenant, tally(0, &[]);
         tenants: |it| &it.parent, tally(0, &[(Bound::Tenants, 1)]);
@@ -113,6 +116,7 @@ fn takes(command: &Command) -> bool {
             DeployAsk::Begin(order) => !order.removes,
             ask => matches!(ask, DeployAsk::Stage { .. }),
         },
+        Policy(ask) => matches!(**ask, PolicyAsk::Put { .. }),
         Wall(ask) => matches!(**ask, WallAsk::Create { .. } | WallAsk::Claim { .. }),
         _ => false,
     }

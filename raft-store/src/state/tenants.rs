@@ -101,8 +101,11 @@ impl State {
         }
         let deployments: Vec<_> = self.deployments_of(name).map(|record| record.key.clone()).collect();
         deployments.iter().for_each(|key| self.remove_deployment(key));
+        let (parent, now_ms) = (self.tenant_of(name)?.parent.clone(), self.now_ms());
+        self.metering.retire(name, parent.as_ref(), now_ms);
         self.tenants.remove(name);
         self.walls.remove(name);
+        self.forget_policies(name);
         retain(&mut self.domains, |_, domain| domain.tenant != *name);
         retain(&mut self.certificates, |(tenant, _), _| tenant != name);
         retain(&mut self.secrets, |(tenant, _), _| tenant != name);

@@ -248,7 +248,10 @@ impl State {
 
     /// What nodes need to know of a tenant; none if neither it nor one above it has walls.
     pub fn bounds_of(&self, tenant: &Name) -> Option<TenantBounds> {
-        self.walls_around(tenant).next()?;
+        let is_over_budget = self.is_over_budget(tenant);
+        if !is_over_budget {
+            self.walls_around(tenant).next()?;
+        }
         let least =
             |bound| self.walls_around(tenant).filter_map(|walls| self.limit_of(&walls.tenant, bound, false)).min();
         let top = self.top_of(tenant);
@@ -259,6 +262,7 @@ impl State {
             machine_disk_bytes: least(Bound::MachineDiskBytes),
             node_disk_bytes: self.limit_of(&top, Bound::NodeDiskBytes, false),
             traffic_bytes: least(Bound::TrafficBytes),
+            is_over_budget,
             top,
         })
     }

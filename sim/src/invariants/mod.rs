@@ -21,6 +21,7 @@ pub mod promises;
 pub mod same_state;
 pub mod services;
 pub mod takeovers;
+pub mod told;
 pub mod volumes;
 pub mod wishes;
 pub mod writers;

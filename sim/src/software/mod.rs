@@ -18,4 +18,5 @@ pub mod projects;
 pub mod roster;
 pub mod served;
 pub mod sharing;
+pub mod sinks;
 pub mod strikes;

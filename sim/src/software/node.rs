@@ -55,6 +55,7 @@ use crate::software::history::{History, WRITES_IN_CALM_US, is_whole};
 use crate::software::operators::Operators;
 use crate::software::projects;
 use crate::software::roster::Roster;
+use crate::software::sinks::Listener;
 use crate::switches::{Air, FakeSwitches};
 use crate::volumes::{FakeVolumes, Vaults};
 
@@ -121,6 +122,7 @@ pub struct Nodes {
     operators: Operators,
     budget: Budget,
     greedy: Greedy,
+    listener: Listener,
     /// The running nodes.
     running: Arc<Mutex<BTreeMap<HostId, Arc<Context>>>>,
     roster: Roster,
@@ -147,8 +149,22 @@ impl Nodes {
         let (history, operators) = (History::new(budget.clone()), Operators::new(budget.clone()));
         let (admins, gremlins) = (Admins::new(roster.clone(), budget.clone()), Gremlins::new(roster.clone()));
         let (running, air, vaults) = (Arc::default(), Air::default(), Vaults::default());
-        let greedy = Greedy::default();
-        Nodes { history, operators, budget, greedy, running, roster, admins, gremlins, air, vaults, calm_us, upgrades }
+        let (greedy, listener) = (Greedy::default(), Listener::default());
+        Nodes {
+            history,
+            operators,
+            budget,
+            greedy,
+            listener,
+            running,
+            roster,
+            admins,
+            gremlins,
+            air,
+            vaults,
+            calm_us,
+            upgrades,
+        }
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeMap<HostId, Arc<Context>>> {
@@ -303,6 +319,7 @@ impl Nodes {
             ports: Arc::new(FakePorts::default()),
             overlay: Overlay::new(me, Plane::new(me, boot.seams.clock.clone()), Box::new(switches)),
             images: Box::new(|_| Arc::new(AllImages)),
+            post: Arc::new(self.listener.clone()),
         };
         let listen = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), PORT);
         let snapshot_every = Some(SNAPSHOT_EVERY.start + boot.seed % (SNAPSHOT_EVERY.end - SNAPSHOT_EVERY.start));
@@ -347,6 +364,7 @@ impl Nodes {
                 self.operators.work(boot, node),
                 projects::work(boot, node, &self.budget),
                 self.greedy.work(boot, node, (&self.budget, &self.roster)),
+                self.listener.work(boot, node),
                 self.admins.work(boot, node),
                 self.gremlins.work(boot, node),
                 self.prove(boot),
@@ -451,6 +469,7 @@ impl Software for Nodes {
             failed.extend(self.operators.settled(&ledger));
             failed.extend(ledger.read(wishes::check));
             failed.extend(ledger.read(greedy::check));
+            failed.extend(ledger.read(|state| self.listener.verdict(state)));
             let alive: BTreeSet<NodeId> = up.iter().filter_map(|host| self.roster.node(*host)).collect();
             failed.extend(ledger.read(|state| self.vaults.spoilt(state, |node| alive.contains(&node))));
             failed.extend(ledger.read(|state| volumes::apart(state, |node| alive.contains(&node))));
@@ -527,6 +546,7 @@ impl Software for Nodes {
         counts.extend(self.operators.counts());
         counts.extend(self.roster.counts());
         counts.extend(self.vaults.counts());
+        counts.extend(self.listener.counts());
         counts.insert("garbage".to_owned(), self.gremlins.played());
         counts.insert("frames".to_owned(), self.air.delivered());
         counts

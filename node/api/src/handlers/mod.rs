@@ -11,6 +11,8 @@ pub mod history;
 pub mod images;
 pub mod kept;
 pub mod kv;
+pub mod logins;
+pub mod logs;
 pub mod machines;
 pub mod networks;
 pub mod nodes;
@@ -18,10 +20,12 @@ pub mod projects;
 pub mod secrets;
 pub mod service;
 pub mod sessions;
+pub mod sinks;
 pub mod streams;
 pub mod tenants;
 pub mod terminals;
 mod update;
+pub mod usage;
 pub mod volumes;
 pub mod walls;
 
@@ -34,6 +38,7 @@ use fabric::shares::{Share, Shares};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::backend::{Backend, Caller, Read, Result, Rights};
+use super::extract::Params;
 use super::failure::Failure;
 use super::metrics::HttpMetrics;
 use super::rights;
@@ -43,6 +48,14 @@ use crate::types::parse_name;
 
 /// A tenant and the name of something below it, as they stand in a path.
 type Names = (String, String);
+
+#[derive(Debug, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
+struct Whose {
+    /// The tenant. Without it the caller's own, and for operators the whole cluster.
+    tenant: Option<String>,
+}
 
 /// Why long work was not done to its end.
 const RIGHTS_ENDED: &str = "the token of this request is over, or has another role by now";
@@ -116,7 +129,16 @@ impl Shared {
         Ok(tenant)
     }
 
-    /// The same with the name of something below the tenant, such as a machine: its `kind`.
+    /// The tenant that [`Whose`] means, after the same check; none for the whole cluster.
+    fn scope(&self, caller: &Caller, params: &Params) -> Result<Option<Name>> {
+        match (params.get::<String>("tenant", "a name")?, &caller.rights) {
+            (Some(tenant), _) => self.tenant(caller, &tenant).map(Some),
+            (None, Rights::Tenant(own)) => Ok(Some(own.clone())),
+            (None, _) => rights::operator(caller).map(|()| None),
+        }
+    }
+
+    /// The same as [`Shared::tenant`] with the name of something below the tenant, such as a machine: its `kind`.
     ///
     /// # Errors
     /// As of [`Shared::tenant`].

@@ -13,6 +13,9 @@ pub struct Domain {
     /// Its certificate; without one, front doors show one that nobody trusts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<Certificate>,
+    /// Only people with a role in the tenant get through.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub login: bool,
     /// What all front doors together have answered of late; absent when none is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<f64>,

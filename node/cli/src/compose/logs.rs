@@ -5,10 +5,11 @@ use serde_json::Value;
 use smartnode_api::client::segment;
 use smartnode_api::failure::Class;
 use smartnode_api::types::Machine;
-use smartnode_settings::error::{CliError, Result};
+use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::project::{ProjectArgs, is_of, of_project};
 use crate::lists::list_all;
+use crate::search::search;
 use crate::session::Session;
 use crate::streams::{self, LogsArgs as OfMachine, moment};
 use crate::together::{LogSelection, print_logs};
@@ -22,6 +23,9 @@ pub struct LogsArgs {
     /// Keep printing new lines, also after restarts and moves
     #[arg(short, long)]
     follow: bool,
+    /// Search the kept logs of all machines that the tenant has or had, or of one machine or service; '' finds every line
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["follow", "files", "project_name"])]
+    search: Option<String>,
     /// Print only this many of the last lines of each machine
     #[arg(short = 'n', long, value_name = "LINES")]
     tail: Option<u64>,
@@ -44,6 +48,17 @@ pub struct LogsArgs {
 
 /// `logs`: the argument is the name of a machine or, if there is none, the names of services.
 pub async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
+    if let LogsArgs { search: Some(text), names, since, until, tail, .. } = args {
+        if names.len() > 1 {
+            return Err(CliError::new(Exit::Usage, "--search takes one name, or none for all machines"));
+        }
+        let (name, lines) = (names.into_iter().next(), tail.map(|lines| lines.to_string()));
+        return search(
+            session,
+            [("search", Some(text)), ("name", name), ("since", since), ("until", until), ("lines", lines)],
+        )
+        .await;
+    }
     let project =
         ProjectArgs { files: args.files.clone(), project_name: args.project_name.clone(), ..ProjectArgs::default() };
     let mut missing = None;

@@ -25,6 +25,7 @@ use super::held::{Answer, HeldGuard, answer};
 use super::{Action, Facts, Local, Phase, View, backed_off, backoff, decide, limits, lost};
 use crate::cleanup::driver::moment;
 use crate::context::Context;
+use crate::logs::ship::last_words;
 use crate::moving::incoming;
 use crate::moving::marker::MarkerV1;
 use crate::sessions::logs;
@@ -448,12 +449,16 @@ async fn perform(
         Action::Stop(machine) => runtime.stop(machine, GRACE).await?,
         Action::Destroy(machine, epoch) => {
             runtime.stop(machine, GRACE).await?;
+            last_words(context, machine).await;
             runtime.destroy(machine).await?;
             submit(&context.cluster, held, Command::Forget { machine, epoch }).await?;
         }
         Action::Forget(machine, epoch) => submit(&context.cluster, held, Command::Forget { machine, epoch }).await?,
         Action::Quarantine(machine) => runtime.quarantine(machine, moment(&context.cluster)).await?,
-        Action::Discard(machine) => runtime.destroy(machine).await?,
+        Action::Discard(machine) => {
+            last_words(context, machine).await;
+            runtime.destroy(machine).await?;
+        }
         Action::Ask(machine) => return context.cluster.is_absent(machine).await,
         Action::Thaw(machine) => context.lease.thaw(machine).await?,
     }

@@ -6,7 +6,7 @@
 //! nodes ask only about those: in a healthy cluster no node asks anything ([`look`]). The leader reports beginnings and
 //! ends as events ([`news`]), and notes them in the ledger, so that the next leader does not report them again.
 //!
-//! Absent: a way to hide a problem, and problems of this host that no other node could know. `doctor` finds those.
+//! A mute keeps the leader from reporting a problem, and hides it from no list. Absent: problems of this host that no other node could know. `doctor` finds those.
 
 mod certificates;
 mod cluster;
@@ -14,6 +14,7 @@ pub mod look;
 mod machines;
 pub mod news;
 pub mod own;
+pub mod policies;
 mod services;
 mod tenants;
 mod volumes;
@@ -140,6 +141,7 @@ pub fn unwell(wished: &State, observed: &Observed, now_ms: u64) -> Unwell {
     troubles.extend(volumes::troubles(wished, observed, now_ms));
     troubles.extend(certificates::troubles(wished, now_ms));
     troubles.extend(tenants::troubles(wished));
+    troubles.extend(policies::troubles(wished, now_ms));
     let rank = |kind| TroubleKind::ALL.iter().position(|other| *other == kind);
     troubles
         .sort_by(|a, b| (rank(a.kind), &a.tenant, &a.name, a.code).cmp(&(rank(b.kind), &b.tenant, &b.name, b.code)));

@@ -16,6 +16,7 @@ use smartnode_machines::context::Context;
 use super::Trouble;
 use super::look::look;
 use super::own::TOLD_AT;
+use super::policies::muted_until;
 
 /// Pause between two looks of the leader.
 const LOOK: Duration = Duration::from_secs(2);
@@ -95,10 +96,14 @@ pub async fn run(context: Arc<Context>) {
             pending = Pending::default();
             continue;
         }
-        let seen = look(cluster, &context.hosting).await;
-        let told = cluster.ledger.read(|state| state.troubles.clone().into_iter().collect());
+        let mut troubles = look(cluster, &context.hosting).await.unwell.troubles;
         let now = (cluster.clock.boottime(), cluster.ledger.now_ms());
-        for ask in pending.news(now, &told, &seen.unwell.troubles) {
+        let told = cluster.ledger.read(|state| {
+            // A muted problem begins when its mute ends. One that has begun ends as any other.
+            troubles.retain(|it| state.troubles.contains_key(&it.key()) || muted_until(state, it, now.1).is_none());
+            state.troubles.clone().into_iter().collect()
+        });
+        for ask in pending.news(now, &told, &troubles) {
             if let Err(refusal) = cluster.submit(Command::Trouble(Box::new(ask))).await {
                 tracing::debug!(reason = %refusal, "what is not well is told later");
                 break;

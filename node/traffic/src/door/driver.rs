@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::knocks::Knocks;
 use super::routes::Routes;
 use super::ways::NodeWays;
 use super::{orders, rates};
@@ -89,7 +90,7 @@ async fn run(
 ) {
     let (tables, shown) = watch::channel(Arc::<Table>::default());
     let (cluster, hosting) = (context.cluster.clone(), context.hosting.clone());
-    let ways = NodeWays { cluster, hosting, waking: Mutex::default() };
+    let ways = NodeWays { cluster, hosting, waking: Mutex::default(), knocks: Knocks::new(context.clone()) };
     let door = match Door::new(Arc::new(ways), shown.clone(), trusted) {
         Ok(door) => door,
         Err(error) => return tracing::error!(reason = with_causes(&error), "this node cannot be a front door"),

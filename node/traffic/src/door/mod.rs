@@ -6,7 +6,9 @@
 //! none. The package `node/door` speaks HTTP.
 
 pub mod driver;
+pub mod knocks;
 pub mod orders;
+pub mod passes;
 pub mod rates;
 pub mod routes;
 pub mod waking;
@@ -28,6 +30,7 @@ pub struct DoorFigures {
 
 /// Serves requests from front doors of other nodes.
 pub fn register(router: &mut Router, starting: &Starting) {
+    knocks::register(router, starting);
     rates::register(router, starting);
     waking::register(router, starting);
 }

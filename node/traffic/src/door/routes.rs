@@ -6,7 +6,7 @@ use std::sync::Arc;
 use fabric::human::with_causes;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::Name;
-use raft_store::feed::{Doors, Lead};
+use raft_store::feed::{Doors, Lead, LoginV1};
 use raft_store::state::CertificateRecord;
 use smartnode_door::certificates::Certificate;
 use smartnode_door::load::Load;
@@ -65,6 +65,8 @@ impl Routes {
             thumbprint: order.map(|order| order.thumbprint.clone()),
             measured: measures.of(&lead.host),
             tenant: lead.tenant.as_str().into(),
+            has_login: doors.logins.binary_search(&LoginV1(own.0, own.1)).is_ok(),
+            billed: measures.billed(&lead.tenant, &lead.host),
             paths: BTreeMap::new(),
             asleep: BTreeMap::new(),
         }

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use fabric::rpc::Kind;
 use fabric::transport::Class;
 use fabric::wire;
+use smartnode_door::login::{KnockV1, VerdictV1};
 use smartnode_door::table::MachinePort;
 use smartnode_door::{Duplex, Ways};
 use smartnode_machines::hosting::Hosting;
@@ -16,6 +17,7 @@ use smartnode_machines::ports::{COMING, EXPOSED, connect, connect_when_ready};
 use smartnode_member::asks::{CONNECT, CONNECT_WHEN_READY, ConnectAskV1};
 use smartnode_member::cluster::Cluster;
 
+use super::knocks::Knocks;
 use super::waking;
 
 /// How long another node may take to connect to its machine.
@@ -29,6 +31,8 @@ pub struct NodeWays {
     pub hosting: Hosting,
     /// Hosts and paths for which machines are being started.
     pub waking: Mutex<BTreeSet<(String, String)>>,
+    /// Visitors of domains with a login.
+    pub knocks: Knocks,
 }
 
 impl NodeWays {
@@ -62,6 +66,10 @@ impl Ways for NodeWays {
         let port = place.port.unwrap_or(EXPOSED);
         let stream = connect_when_ready(&self.cluster, &self.hosting, place.machine, port).await;
         Ok(Box::new(stream.map_err(io::Error::other)?))
+    }
+
+    async fn knock(&self, tenant: &str, host: &str, knock: KnockV1) -> VerdictV1 {
+        self.knocks.verdict(tenant, host, knock).await
     }
 
     async fn wake(&self, host: &str, path: &str) {

@@ -16,6 +16,7 @@ mod networks;
 mod nodes;
 mod outside;
 mod placing;
+mod policies;
 mod random;
 mod secrets;
 mod services;
@@ -354,6 +355,34 @@ pub fn trouble(of: &str, begins: bool) -> Command {
 
 pub fn access(ask: AccessAsk) -> Command {
     Command::Access(Box::new(ask))
+}
+
+pub fn policy(ask: PolicyAsk) -> Command {
+    Command::Policy(Box::new(ask))
+}
+
+pub fn put_sink(tenant: Option<&str>, topic: Topic) -> Command {
+    let (shown, format) = ("https://sink.example".to_owned(), "slack".to_owned());
+    let sink =
+        Sink { shown, sealed: vec![1], format, topics: vec![topic], kinds: vec!["a-*".into()], takes_commands: false };
+    policy(PolicyAsk::Put {
+        key: PolicyKey::new(PolicyKind::Sink, tenant.map(name).as_ref(), "chat"),
+        policy: Policy::Sink(sink),
+    })
+}
+
+pub fn usage(batch: u64, tenant: &str, hour: u64) -> Command {
+    let (source, tenant, kind) = ("m-1".to_owned(), name(tenant), fabric::model::Billed::Machine);
+    let record = fabric::model::UsageRecord {
+        source,
+        hour,
+        since_ms: hour.saturating_add(1).saturating_mul(fabric::model::HOUR_MS),
+        tenant,
+        kind,
+        name: "web".into(),
+        amounts: [1; 9],
+    };
+    policy(PolicyAsk::Usage { batch, records: vec![record] })
 }
 
 pub fn deploy(project: &str, ask: DeployAsk) -> Command {

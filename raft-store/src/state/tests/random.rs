@@ -284,6 +284,15 @@ fn setting_command() -> impl Strategy<Value = Command> {
     prop_oneof![3 => asked.prop_map(setting), 1 => troubles]
 }
 
+fn policy_command() -> impl Strategy<Value = Command> {
+    let key = |tenant: Option<Name>| PolicyKey::new(PolicyKind::Sink, tenant.as_ref(), "chat");
+    prop_oneof![
+        proptest::option::of(tenant()).prop_map(|tenant| put_sink(tenant.as_ref().map(Name::as_str), Topic::Usage)),
+        proptest::option::of(tenant()).prop_map(move |tenant| policy(PolicyAsk::Delete(key(tenant)))),
+        (small(), tenant(), any::<u64>()).prop_map(|(batch, tenant, hour)| usage(batch.into(), tenant.as_str(), hour)),
+    ]
+}
+
 fn access_command() -> impl Strategy<Value = Command> {
     let role = || proptest::sample::select(AccessRole::ALL.to_vec());
     let member = || prop_oneof![Just("anna"), Just("ben")].prop_map(name);
@@ -495,6 +504,7 @@ fn ask() -> impl Strategy<Value = Ask> {
             2 => service_command().boxed(),
             1 => setting_command().boxed(),
             1 => access_command().boxed(),
+            1 => policy_command().boxed(),
             1 => deploy_command().boxed(),
             1 => wall_command().boxed(),
         ],

@@ -1,0 +1,192 @@
+//! What is counted for bills: the meters, and the record of one hour.
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::Name;
+
+/// Milliseconds of an hour.
+pub const HOUR_MS: u64 = 3_600_000;
+
+/// Something that is counted. Its number is its place in [`Amounts`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Meter {
+    /// Time that machines ran, milliseconds.
+    Machine,
+    /// Guaranteed CPU, microseconds of a core.
+    CpuReserved,
+    /// Used CPU, the same.
+    CpuUsed,
+    /// Guaranteed memory, MiB times milliseconds.
+    MemoryReserved,
+    /// Used memory, the same.
+    MemoryUsed,
+    /// Size of volumes and snapshots, the same.
+    Disk,
+    /// Size of their copies on other nodes, the same.
+    Copies,
+    /// Bytes that machines received and sent.
+    Traffic,
+    /// Requests that front doors answered.
+    Requests,
+}
+
+/// A number for each [`Meter`].
+pub type Amounts = [u64; 9];
+
+impl Meter {
+    /// All of them, in the order of [`Amounts`].
+    pub const ALL: [Meter; 9] = [
+        Meter::Machine,
+        Meter::CpuReserved,
+        Meter::CpuUsed,
+        Meter::MemoryReserved,
+        Meter::MemoryUsed,
+        Meter::Disk,
+        Meter::Copies,
+        Meter::Traffic,
+        Meter::Requests,
+    ];
+
+    fn row(self) -> (&'static str, &'static str, u64) {
+        match self {
+            Meter::Machine => ("machine", "Hours", HOUR_MS),
+            Meter::CpuReserved => ("cpu-reserved", "Core-Hours", 1_000 * HOUR_MS),
+            Meter::CpuUsed => ("cpu-used", "Core-Hours", 1_000 * HOUR_MS),
+            Meter::MemoryReserved => ("memory-reserved", "GiB-Hours", 1_024 * HOUR_MS),
+            Meter::MemoryUsed => ("memory-used", "GiB-Hours", 1_024 * HOUR_MS),
+            Meter::Disk => ("disk", "GiB-Hours", 1_024 * HOUR_MS),
+            Meter::Copies => ("copies", "GiB-Hours", 1_024 * HOUR_MS),
+            Meter::Traffic => ("traffic", "GiB", 1 << 30),
+            Meter::Requests => ("requests", "1000000 Requests", 1_000_000),
+        }
+    }
+
+    /// Its name in price lists and reports.
+    pub fn word(self) -> &'static str {
+        self.row().0
+    }
+
+    /// The unit that has a price.
+    pub fn unit(self) -> &'static str {
+        self.row().1
+    }
+
+    /// An amount in that unit.
+    pub fn quantity(self, amount: u64) -> f64 {
+        amount as f64 / self.row().2 as f64
+    }
+
+    /// What an amount costs, rounded to the nearest millionth of the currency.
+    pub fn cost_micros(self, amount: u64, price_micros: u64) -> u64 {
+        let per = u128::from(self.row().2);
+        u64::try_from((u128::from(amount) * u128::from(price_micros) + per / 2) / per).unwrap_or(u64::MAX)
+    }
+}
+
+/// Adds amounts to a sum.
+pub fn add_amounts(sum: &mut Amounts, amounts: &Amounts) {
+    sum.iter_mut().zip(amounts).for_each(|(sum, amount)| *sum = sum.saturating_add(*amount));
+}
+
+/// What a line of a bill is about.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BilledV1 {
+    /// A machine that belongs to no service.
+    Machine,
+    /// All machines of a service.
+    Service,
+    /// A volume or a snapshot.
+    Volume,
+    /// A domain of the front doors.
+    Domain,
+}
+/// Current version of it.
+pub type Billed = BilledV1;
+
+impl BilledV1 {
+    /// Its name in reports.
+    pub fn word(self) -> &'static str {
+        match self {
+            BilledV1::Machine => "machine",
+            BilledV1::Service => "service",
+            BilledV1::Volume => "volume",
+            BilledV1::Domain => "domain",
+        }
+    }
+}
+
+/// What one node has counted for one thing in one hour.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct UsageRecordV1 {
+    /// A machine with the epoch of its owner, or a volume or a domain with the node that counts.
+    pub source: String,
+    /// Hours since 1970.
+    pub hour: u64,
+    /// When the node began it, by the cluster's clock. A tenant that was made later is another one of that name.
+    pub since_ms: u64,
+    /// Who pays.
+    pub tenant: Name,
+    /// The kind of its line in the bill.
+    pub kind: BilledV1,
+    /// The name of that line.
+    pub name: String,
+    /// What was counted.
+    pub amounts: [u64; 9],
+}
+/// Current version of a record of usage.
+pub type UsageRecord = UsageRecordV1;
+
+impl UsageRecordV1 {
+    /// The same wherever the record is sent, and however often.
+    pub fn id(&self) -> String {
+        format!("{}-{}", self.source, self.hour)
+    }
+}
+
+/// A month by UTC, such as 202612.
+pub fn month_of(at_ms: u64) -> u32 {
+    let time = i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    let date = jiff::tz::Offset::UTC.to_datetime(time.unwrap_or(jiff::Timestamp::MAX)).date();
+    date.year() as u32 * 100 + date.month() as u32
+}
+
+/// A month as `2026-12`.
+pub fn month_text(month: u32) -> String {
+    format!("{:04}-{:02}", month / 100, month % 100)
+}
+
+/// Reads `2026-12`.
+pub fn parse_month(text: &str) -> Option<u32> {
+    let (year, month) = text.split_once('-').filter(|(year, month)| (year.len(), month.len()) == (4, 2))?;
+    let (year, month) = (year.parse::<u32>().ok()?, month.parse::<u32>().ok()?);
+    ((1970..=9998).contains(&year) && (1..=12).contains(&month)).then_some(year * 100 + month)
+}
+
+/// The month after one.
+pub fn next_month(month: u32) -> u32 {
+    if month % 100 == 12 { month + 89 } else { month + 1 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_month_ends_at_midnight_utc() {
+        let new_year = 1_798_761_600_000;
+        assert_eq!([new_year - 1, new_year].map(month_of), [202_612, next_month(202_612)]);
+        assert_eq!(parse_month(&month_text(202_701)), Some(202_701));
+        for bad in ["2026-13", "2026-1", "26-12", "2026", "２０-12", ""] {
+            assert_eq!(parse_month(bad), None, "{bad}");
+        }
+        assert_eq!(month_of(u64::MAX), 999_912);
+    }
+
+    #[test]
+    fn a_price_is_for_an_hour_and_not_for_a_month() {
+        let half_a_core_for_730_hours = 500 * 730 * HOUR_MS;
+        assert_eq!(Meter::CpuReserved.cost_micros(half_a_core_for_730_hours, 20_000), 7_300_000);
+        assert_eq!(Meter::Requests.cost_micros(u64::MAX, u64::MAX), u64::MAX);
+        assert!(Meter::ALL.iter().enumerate().all(|(at, meter)| *meter as usize == at));
+    }
+}

@@ -1,0 +1,114 @@
+//! Logins through a provider of OpenID Connect, and domains behind a login.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::header::ORIGIN;
+use axum::http::{HeaderMap, StatusCode};
+use fabric::model::Domain;
+
+use super::{Names, Shared};
+use crate::backend::{Read, Result, Write};
+use crate::extract::{At, Input, ReadParams, WriteParams};
+use crate::failure::Failure;
+use crate::rights;
+use crate::types::{BeginLogin, BegunLogin, FinishLogin, LoggedIn, LoginWays, SetDoorLogin, Sso};
+
+/// Refuses a browser that comes back to another place than this port, whose gate has checked `Origin`. Tenants see the codes that
+/// come back to their own domains, and must not get API tokens for them.
+fn check_return(headers: &HeaderMap, redirect_uri: Option<&String>) -> Result<()> {
+    let Some(uri) = redirect_uri else { return Ok(()) };
+    let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
+    match origin.and_then(|origin| uri.strip_prefix(origin)) {
+        Some(path) if path.starts_with('/') && !path.contains("/.smartnode/") => Ok(()),
+        _ => Err(Failure::invalid("redirect_uri", uri, "a page of this port, whose Origin the request has")),
+    }
+}
+
+/// The ways to log in.
+#[utoipa::path(get, path = "/v1/login", tag = "logins", responses((status = 200, body = LoginWays)))]
+pub async fn ways(State(shared): State<Shared>) -> Json<LoginWays> {
+    Json(LoginWays { sso: shared.backend.has_sso() })
+}
+
+/// Begin a login at the provider.
+#[utoipa::path(post, path = "/v1/login/begin", tag = "logins", request_body = BeginLogin,
+    responses((status = 200, body = BegunLogin), (status = 404, description = "There is no provider", body = crate::types::Problem)))]
+pub async fn begin(
+    State(shared): State<Shared>,
+    headers: HeaderMap,
+    Input(asked): Input<BeginLogin>,
+) -> Result<Json<BegunLogin>> {
+    check_return(&headers, asked.redirect_uri.as_ref())?;
+    Ok(Json(shared.backend.begin_login(asked).await?))
+}
+
+/// Finish a login, at any voter.
+#[utoipa::path(post, path = "/v1/login/finish", tag = "logins", request_body = FinishLogin,
+    responses((status = 200, body = LoggedIn), (status = 404, description = "There is no provider", body = crate::types::Problem)))]
+pub async fn finish(
+    State(shared): State<Shared>,
+    headers: HeaderMap,
+    Input(asked): Input<FinishLogin>,
+) -> Result<Json<LoggedIn>> {
+    check_return(&headers, asked.redirect_uri.as_ref())?;
+    Ok(Json(shared.backend.finish_login(asked).await?))
+}
+
+/// The provider of logins.
+#[utoipa::path(get, path = "/v1/sso", tag = "logins", params(ReadParams),
+    responses((status = 200, body = Sso), (status = 404, description = "There is none", body = crate::types::Problem)))]
+pub async fn sso(State(shared): State<Shared>, read: Read) -> Result<Json<Sso>> {
+    rights::operator(&read.caller)?;
+    Ok(Json(shared.backend.sso(&read).await?))
+}
+
+/// Set the provider of logins, after asking it for its configuration. Operators only.
+#[utoipa::path(put, path = "/v1/sso", tag = "logins", request_body = Sso, params(WriteParams),
+    responses((status = 204, description = "Set")))]
+pub async fn set_sso(State(shared): State<Shared>, write: Write, Input(sso): Input<Sso>) -> Result<StatusCode> {
+    rights::operator(&write.caller)?;
+    shared.backend.set_sso(&write, Some(sso)).await.map(|()| StatusCode::NO_CONTENT)
+}
+
+/// Delete the provider of logins. The tokens of past logins stay valid. Operators only.
+#[utoipa::path(delete, path = "/v1/sso", tag = "logins", params(WriteParams),
+    responses((status = 204, description = "Deleted"), (status = 404, description = "There is none", body = crate::types::Problem)))]
+pub async fn delete_sso(State(shared): State<Shared>, write: Write) -> Result<StatusCode> {
+    rights::operator(&write.caller)?;
+    shared.backend.set_sso(&write, None).await.map(|()| StatusCode::NO_CONTENT)
+}
+
+/// Say who gets through the front doors to a domain, also before anything has it.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/domains/{domain}/login", tag = "domains", request_body = SetDoorLogin,
+    params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200, body = SetDoorLogin)))]
+pub async fn set_door(
+    State(shared): State<Shared>,
+    write: Write,
+    At((tenant, domain)): At<Names>,
+    Input(asked): Input<SetDoorLogin>,
+) -> Result<Json<SetDoorLogin>> {
+    let tenant = shared.tenant(&write.caller, &tenant)?;
+    let whole = Domain::parse(&domain).filter(|domain| domain.path.is_empty() && domain.port.is_none());
+    let whole = whole.ok_or_else(|| Failure::invalid("domain", &domain, "the name of one host, without a path"))?;
+    shared.backend.set_door_login(&write, &tenant, &whole.host, asked.login).await?;
+    Ok(Json(asked))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_code_counts_only_if_it_came_back_to_this_port() {
+        let headers = HeaderMap::from_iter([(ORIGIN, "https://cluster.example".parse().unwrap())]);
+        let may = |headers: &HeaderMap, uri: &str| check_return(headers, Some(&uri.to_owned())).is_ok();
+        assert!(may(&headers, "https://cluster.example/") && !may(&HeaderMap::new(), "https://cluster.example/"));
+        for other in [
+            "https://shop.example/",
+            "https://cluster.example.eve.example/",
+            "https://cluster.example/.smartnode/callback",
+        ] {
+            assert!(!may(&headers, other), "{other}");
+        }
+    }
+}

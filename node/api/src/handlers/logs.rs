@@ -1,0 +1,69 @@
+//! Logs that outlive their machines.
+
+use axum::Json;
+use axum::extract::State;
+
+use super::Shared;
+use crate::backend::{LogSearch, Read, Result, Write};
+use crate::extract::{At, Input, Params, ReadParams, WriteParams};
+use crate::failure::Failure;
+use crate::types::{FoundLines, LogRetention};
+
+/// Lines of an answer unless the request says so, and at most.
+const LINES: [u32; 2] = [1_000, 10_000];
+/// Longest text to search for.
+const TEXT_BYTES_MAX: usize = 1_024;
+
+/// Search the logs of all machines that a tenant has or had.
+#[utoipa::path(get, path = "/v1/tenants/{tenant}/logs", tag = "logs",
+    params(ReadParams, ("tenant" = String, Path),
+        ("search" = Option<String>, Query, description = "Only lines with this text, in any case"),
+        ("name" = Option<String>, Query, description = "Only lines of this machine, or of the machines of this service"),
+        ("since" = Option<String>, Query,
+            description = "No lines from before: a duration until now, such as `3d`, a time, or seconds since 1970"),
+        ("until" = Option<String>, Query, description = "No lines from this moment on, written like `since`"),
+        ("lines" = Option<u32>, Query, minimum = 1, maximum = 10_000, description = "So many of the newest; 1,000 without it")),
+    responses((status = 200, body = FoundLines)))]
+pub async fn search(
+    State(shared): State<Shared>,
+    read: Read,
+    params: Params,
+    At(tenant): At<String>,
+) -> Result<Json<FoundLines>> {
+    const MOMENT: &str = "a duration such as 3d, or a time such as 2026-01-31T12:00:00Z";
+    let (tenant, rule) = (shared.tenant(&read.caller, &tenant)?, format!("1 to {}", LINES[1]));
+    let search = LogSearch {
+        text: params.get("search", "a text")?.unwrap_or_default(),
+        name: params.get("name", "a name")?,
+        since: params.get("since", MOMENT)?,
+        until: params.get("until", MOMENT)?,
+        limit: params.get("lines", &rule)?.unwrap_or(LINES[0]),
+    };
+    if !(1..=LINES[1]).contains(&search.limit) {
+        return Err(Failure::invalid("lines", search.limit, rule));
+    }
+    if search.text.len() > TEXT_BYTES_MAX {
+        return Err(Failure::invalid("search", search.text, format!("at most {TEXT_BYTES_MAX} bytes")));
+    }
+    Ok(Json(shared.backend.search_logs(&read, &tenant, search).await?))
+}
+
+/// How much of a tenant's logs is kept.
+#[utoipa::path(get, path = "/v1/tenants/{tenant}/log-retention", tag = "logs",
+    params(ReadParams, ("tenant" = String, Path)), responses((status = 200, body = LogRetention)))]
+pub async fn retention(State(shared): State<Shared>, read: Read, At(tenant): At<String>) -> Result<Json<LogRetention>> {
+    Ok(Json(shared.backend.log_retention(&read, &shared.tenant(&read.caller, &tenant)?).await?))
+}
+
+/// Change how much is kept. A tenant cannot change what was set from above.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/log-retention", tag = "logs", request_body = LogRetention,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = LogRetention)))]
+pub async fn set_retention(
+    State(shared): State<Shared>,
+    write: Write,
+    At(tenant): At<String>,
+    Input(retention): Input<LogRetention>,
+) -> Result<Json<LogRetention>> {
+    shared.backend.set_log_retention(&write, &shared.tenant(&write.caller, &tenant)?, retention).await?;
+    Ok(Json(retention))
+}

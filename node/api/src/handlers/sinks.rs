@@ -1,0 +1,81 @@
+//! Sinks and alarms, of the cluster and of tenants.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+
+use super::{Shared, Whose};
+use crate::backend::{Query, Read, Result, Write};
+use crate::extract::{At, Input, ListParams, Params, ReadParams, WriteParams};
+use crate::types::{Alarms, List, MuteAlarms, PutSink, Sink, parse_name};
+
+/// Sinks, without their secrets. Operators get those of all tenants, too.
+#[utoipa::path(get, path = "/v1/sinks", tag = "sinks", params(ListParams, ReadParams, Whose),
+    responses((status = 200, body = List<Sink>)))]
+pub async fn list(State(shared): State<Shared>, read: Read, query: Query, params: Params) -> Result<Json<List<Sink>>> {
+    let tenant = shared.scope(&read.caller, &params)?;
+    let page = shared.backend.list_sinks(&read, tenant.as_ref(), &query).await?;
+    Ok(Json(List::of(page, |sink| format!("{}/{}", sink.tenant.as_deref().unwrap_or_default(), sink.name))))
+}
+
+/// Make a sink, which gets what happens from now on. One that is replaced goes on where it was, with a new secret.
+#[utoipa::path(put, path = "/v1/sinks/{name}", tag = "sinks", request_body = PutSink,
+    params(WriteParams, Whose, ("name" = String, Path)), responses((status = 200, body = Sink)))]
+pub async fn put(
+    State(shared): State<Shared>,
+    write: Write,
+    params: Params,
+    At(name): At<String>,
+    Input(sink): Input<PutSink>,
+) -> Result<Json<Sink>> {
+    let (tenant, name) = (shared.scope(&write.caller, &params)?, parse_name("sink", &name)?);
+    Ok(Json(shared.backend.put_sink(&write, tenant.as_ref(), &name, sink).await?))
+}
+
+/// Send a sink a test. It has arrived when `sent_to` has reached the `revision` of this answer.
+#[utoipa::path(post, path = "/v1/sinks/{name}/test", tag = "sinks",
+    params(WriteParams, Whose, ("name" = String, Path)), responses((status = 200, body = Sink)))]
+pub async fn test(
+    State(shared): State<Shared>,
+    write: Write,
+    params: Params,
+    At(name): At<String>,
+) -> Result<Json<Sink>> {
+    let (tenant, name) = (shared.scope(&write.caller, &params)?, parse_name("sink", &name)?);
+    Ok(Json(shared.backend.test_sink(&write, tenant.as_ref(), &name).await?))
+}
+
+/// Delete a sink.
+#[utoipa::path(delete, path = "/v1/sinks/{name}", tag = "sinks",
+    params(WriteParams, Whose, ("name" = String, Path)), responses((status = 204, description = "Deleted")))]
+pub async fn delete(
+    State(shared): State<Shared>,
+    write: Write,
+    params: Params,
+    At(name): At<String>,
+) -> Result<StatusCode> {
+    let (tenant, name) = (shared.scope(&write.caller, &params)?, parse_name("sink", &name)?);
+    shared.backend.delete_sink(&write, tenant.as_ref(), &name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// What is not well now, and what is muted.
+#[utoipa::path(get, path = "/v1/alarms", tag = "sinks", params(ReadParams, Whose), responses((status = 200, body = Alarms)))]
+pub async fn alarms(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<Alarms>> {
+    let tenant = shared.scope(&read.caller, &params)?;
+    Ok(Json(shared.backend.alarms(&read, tenant.as_ref()).await?))
+}
+
+/// Keep alarms from beginning for a while, or end that.
+#[utoipa::path(post, path = "/v1/alarms/mute", tag = "sinks", request_body = MuteAlarms,
+    params(WriteParams, Whose), responses((status = 204, description = "Done")))]
+pub async fn mute(
+    State(shared): State<Shared>,
+    write: Write,
+    params: Params,
+    Input(mute): Input<MuteAlarms>,
+) -> Result<StatusCode> {
+    let tenant = shared.scope(&write.caller, &params)?;
+    shared.backend.mute(&write, tenant.as_ref(), mute).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,64 @@
+//! Usage, prices and budgets.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use fabric::model::parse_month;
+
+use super::{Shared, Whose};
+use crate::backend::{Read, Result, Write};
+use crate::extract::{At, Input, Params, ReadParams, WriteParams};
+use crate::failure::Failure;
+use crate::rights;
+use crate::types::{Prices, SetBudget, UsageReport};
+
+fn month(params: &Params) -> Result<Option<u32>> {
+    const RULE: &str = "a month, such as 2026-12";
+    let read = |text: String| parse_month(&text).ok_or_else(|| Failure::invalid("month", text, RULE));
+    params.get("month", RULE)?.map(read).transpose()
+}
+
+/// What tenants have used in a month, and what it costs.
+#[utoipa::path(get, path = "/v1/usage", tag = "usage",
+    params(ReadParams, Whose, ("month" = Option<String>, Query, description = "Such as `2026-12`; the present one without it")),
+    responses((status = 200, body = UsageReport)))]
+pub async fn report(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<UsageReport>> {
+    let tenant = shared.scope(&read.caller, &params)?;
+    Ok(Json(shared.backend.usage(&read, tenant.as_ref(), month(&params)?).await?))
+}
+
+/// Set the prices from a month on. Operators only.
+#[utoipa::path(put, path = "/v1/prices", tag = "usage", request_body = Prices,
+    params(WriteParams, ("month" = Option<String>, Query, description = "Such as `2026-12`; the present one without it")),
+    responses((status = 200, body = Prices)))]
+pub async fn set_prices(
+    State(shared): State<Shared>,
+    write: Write,
+    params: Params,
+    Input(prices): Input<Prices>,
+) -> Result<Json<Prices>> {
+    rights::operator(&write.caller)?;
+    shared.backend.set_prices(&write, month(&params)?, &prices).await?;
+    Ok(Json(prices))
+}
+
+/// Give a tenant a budget. It cannot change one that was given from above.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/budget", tag = "usage", request_body = SetBudget,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = SetBudget)))]
+pub async fn set_budget(
+    State(shared): State<Shared>,
+    write: Write,
+    At(tenant): At<String>,
+    Input(budget): Input<SetBudget>,
+) -> Result<Json<SetBudget>> {
+    shared.backend.set_budget(&write, &shared.tenant(&write.caller, &tenant)?, Some(budget.clone())).await?;
+    Ok(Json(budget))
+}
+
+/// Delete a tenant's budget.
+#[utoipa::path(delete, path = "/v1/tenants/{tenant}/budget", tag = "usage",
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 204, description = "Deleted")))]
+pub async fn delete_budget(State(shared): State<Shared>, write: Write, At(tenant): At<String>) -> Result<StatusCode> {
+    shared.backend.set_budget(&write, &shared.tenant(&write.caller, &tenant)?, None).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

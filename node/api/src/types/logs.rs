@@ -1,0 +1,39 @@
+//! Logs that outlive their machines.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// How much of a tenant's logs is kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LogRetention {
+    /// On each of two nodes; 0 keeps nothing.
+    pub size_bytes: u64,
+    /// For how long.
+    pub for_ms: u64,
+}
+
+/// A line that was found.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct FoundLine {
+    /// When it was printed.
+    pub at_ms: u64,
+    /// The name that its machine had.
+    pub machine: String,
+    /// From standard error.
+    pub stderr: bool,
+    /// The line.
+    pub text: String,
+}
+
+/// The newest lines that fit a search.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct FoundLines {
+    /// Oldest first.
+    pub lines: Vec<FoundLine>,
+    /// There may be further ones before this time: ask again with it as `until`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub more_before_ms: Option<u64>,
+    /// Two nodes or more have not answered, so lines may be missing.
+    pub partial: bool,
+}

@@ -1,0 +1,202 @@
+//! The provider of logins, and logins at the admin port. A login ends in an API token of the ledger, so it can be listed and
+//! revoked, and holds while the provider is down.
+
+use async_trait::async_trait;
+use fabric::ids::TokenId;
+use fabric::model::{AccessRole, Name, Role};
+use fabric::seams::draw;
+use raft_store::command::{Grant, Policy, PolicyKey, PolicyKind, Provider};
+use smartnode_api::backend::*;
+use smartnode_api::failure::Failure;
+use smartnode_api::redact::HIDDEN;
+use smartnode_api::types::{self, BeginLogin, BegunLogin, DoorLogin, FinishLogin, LoggedIn, Sso, parse_name};
+use smartnode_door::login::LIFETIMES;
+use smartnode_machines::secrets::policies;
+use smartnode_outward::oidc::{self, LoginError, Person, Registration};
+use smartnode_traffic::door::passes::{CLIENT_SECRET, grants, registration};
+
+use super::NodeBackend;
+
+/// Tokens that one person has from logins. A further login ends the oldest.
+const TOKENS_MAX: usize = 10;
+/// Most grants.
+const GRANTS_MAX: usize = 1_000;
+
+fn none() -> Failure {
+    Failure::new("not-found", "this cluster has no provider of logins")
+        .hint("log in with a token; an operator adds one by smartnode sso set")
+}
+
+fn failure(error: LoginError) -> Failure {
+    match error {
+        LoginError::Away(why) => {
+            Failure::unreachable(format!("the provider of logins fails: {why}")).hint("tokens work without it")
+        }
+        LoginError::Refused(why) => Failure::denied(format!("the provider refuses this login: {why}")),
+        LoginError::Pending(_) => Failure::denied("the provider has not decided yet"),
+    }
+}
+
+fn grant(types::Grant { group, role, tenant }: types::Grant) -> Result<Grant> {
+    let (role, tenant) = (AccessRole::from(role), tenant.map(|tenant| parse_name("tenant", &tenant)).transpose()?);
+    if role.is_of_cluster() != tenant.is_none() || group.is_empty() {
+        return Err(Failure::invalid(
+            "grants",
+            group,
+            "a group with operator or auditor, or with another role and its tenant",
+        ));
+    }
+    Ok(Grant { group, tenant, role })
+}
+
+/// The name of a person's token.
+fn name_of(person: &Person) -> Option<Name> {
+    let plain = person.name.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' });
+    plain.take(48).collect::<String>().trim_matches('-').parse().ok()
+}
+
+impl NodeBackend {
+    fn known_provider(&self) -> Result<Provider> {
+        let known = self.cluster.ledger.read(|state| state.provider().cloned());
+        known.filter(|_| self.cluster.role == Role::Voter).ok_or_else(none)
+    }
+
+    fn provider(&self) -> Result<(Provider, Registration)> {
+        let provider = self.known_provider()?;
+        let client = self.cluster.ledger.read(|state| registration(state, &provider))?;
+        Ok((provider, client))
+    }
+
+    /// A token with the first role that a person has, in this tenant if one is named.
+    async fn token_for(&self, provider: &Provider, person: &Person, tenant: Option<String>) -> Result<String> {
+        let named = tenant.map(|tenant| parse_name("tenant", &tenant)).transpose()?;
+        let reaches = |grant: &&Grant| named.iter().zip(&grant.tenant).all(|(named, of)| self.is_below(named, of));
+        let Grant { tenant, role, .. } = grants(provider, person).find(reaches).cloned().ok_or_else(|| {
+            Failure::denied("none of your groups has a role here")
+                .hint("an operator gives groups roles: smartnode sso set --grant")
+        })?;
+        let name = name_of(person);
+        let id = &blake3::hash(format!("{} {}", provider.issuer, person.subject).as_bytes()).to_hex()[..12];
+        let caller = Caller::new(format!("sso {} ({id})", name.as_ref().map_or("", Name::as_str)), Rights::Operator);
+        let mut earlier: Vec<(u64, TokenId)> = self.cluster.ledger.read(|state| {
+            state.api_tokens.values().filter(|it| it.made_by == caller.subject).map(|it| (it.revision, it.id)).collect()
+        });
+        earlier.sort_unstable();
+        let write = Write { caller, idempotency: None, if_revision: None, dry_run: false };
+        for (_, id) in earlier.into_iter().rev().skip(TOKENS_MAX - 1) {
+            // Another login may have ended it meanwhile.
+            let _ = self.revoke_api_token(&write, id).await;
+        }
+        let (services, from, ttl_ms) = (Vec::new(), Vec::new(), LIFETIMES[0] * 1_000);
+        let new = NewApiToken { tenant, member: None, role: Some(role), name, services, from, ttl_ms };
+        Ok(self.create_api_token(&write, new).await?.token)
+    }
+}
+
+#[async_trait]
+impl LoginBackend for NodeBackend {
+    fn has_sso(&self) -> bool {
+        self.known_provider().is_ok()
+    }
+
+    async fn sso(&self, read: &Read) -> Result<Sso> {
+        self.fresh(read).await?;
+        let Provider { issuer, client_id, sealed, scopes, groups_claim, grants } = self.known_provider()?;
+        let shown = |it: Grant| types::Grant {
+            group: it.group,
+            role: it.role.into(),
+            tenant: it.tenant.map(|name| name.to_string()),
+        };
+        let (client_secret, grants) =
+            ((!sealed.is_empty()).then(|| HIDDEN.to_owned()), grants.into_iter().map(shown).collect());
+        Ok(Sso { issuer, client_id, client_secret, scopes: Some(scopes), groups_claim: Some(groups_claim), grants })
+    }
+
+    async fn set_sso(&self, write: &Write, sso: Option<Sso>) -> Result<()> {
+        let key = PolicyKey::new(PolicyKind::Provider, None, "");
+        let Some(Sso { issuer, client_id, client_secret, scopes, groups_claim, grants }) = sso else {
+            return self.set_policy(write, key, None).await;
+        };
+        oidc::safe_url(&issuer).map_err(|rule| Failure::invalid("issuer", &issuer, rule))?;
+        let scopes = scopes.unwrap_or_else(|| "openid profile email".to_owned());
+        for (is_wrong, field, rule) in [
+            (client_id.is_empty(), "client_id", "the name of the cluster at the provider"),
+            (!scopes.split(' ').any(|scope| scope == "openid"), "scopes", "openid must be among them"),
+            (grants.len() > GRANTS_MAX, "grants", "at most 1,000"),
+        ] {
+            if is_wrong {
+                return Err(Failure::invalid(field, "...", rule));
+            }
+        }
+        let grants = grants.into_iter().map(grant).collect::<Result<Vec<_>>>()?;
+        grants.iter().flat_map(|grant| &grant.tenant).try_for_each(|tenant| self.check_tenant(tenant))?;
+        // Grants can be changed while the provider is down, and its secret goes to no other one.
+        let known = self.known_provider().ok().filter(|known| known.issuer == issuer);
+        if known.is_none() {
+            self.oidc.check(&issuer).await.map_err(failure)?;
+        }
+        let entropy = &*self.context.seams.entropy;
+        let sealed = match client_secret {
+            None => Vec::new(),
+            Some(same) if same == HIDDEN => {
+                known.ok_or_else(|| Failure::invalid("client_secret", same, "another provider needs its own"))?.sealed
+            }
+            Some(secret) => {
+                self.cluster.ledger.read(|state| policies::close(state, CLIENT_SECRET, secret.into_bytes(), entropy))?
+            }
+        };
+        let groups_claim = groups_claim.unwrap_or_else(|| "groups".to_owned());
+        self.set_policy(
+            write,
+            key,
+            Some(Policy::Provider(Provider { issuer, client_id, sealed, scopes, groups_claim, grants })),
+        )
+        .await
+    }
+
+    async fn begin_login(&self, BeginLogin { redirect_uri }: BeginLogin) -> Result<BegunLogin> {
+        let (_, client) = self.provider()?;
+        if let Some(redirect) = redirect_uri {
+            let verifier = oidc::verifier(draw(&*self.context.seams.entropy));
+            let url = self.oidc.begin(&client, &redirect, &verifier).await.map_err(failure)?;
+            return Ok(BegunLogin { url, state: Some(oidc::state(&verifier)), verifier, ..BegunLogin::default() });
+        }
+        let begun = self.oidc.begin_device(&client).await.map_err(failure)?;
+        Ok(BegunLogin {
+            url: begun.verification_uri_complete.unwrap_or(begun.verification_uri),
+            verifier: begun.device_code,
+            state: None,
+            user_code: Some(begun.user_code),
+            interval_ms: Some(begun.interval.unwrap_or(5).clamp(1, 60) * 1_000),
+        })
+    }
+
+    async fn finish_login(
+        &self,
+        FinishLogin { verifier, code, redirect_uri, tenant }: FinishLogin,
+    ) -> Result<LoggedIn> {
+        let ((provider, client), now_ms) = (self.provider()?, self.cluster.now_ms());
+        let person = match (code, redirect_uri) {
+            (Some(code), Some(redirect)) => self.oidc.finish(&client, [&redirect, &verifier, &code], now_ms).await,
+            (None, None) => self.oidc.finish_device(&client, &verifier, now_ms).await,
+            _ => return Err(Failure::invalid("code", "...", "a browser shows both code and redirect_uri")),
+        };
+        match person {
+            Err(LoginError::Pending(slow_down)) => Ok(LoggedIn { token: None, slow_down }),
+            person => Ok(LoggedIn {
+                token: Some(self.token_for(&provider, &person.map_err(failure)?, tenant).await?),
+                slow_down: false,
+            }),
+        }
+    }
+
+    async fn set_door_login(&self, write: &Write, tenant: &Name, host: &str, login: DoorLogin) -> Result<()> {
+        let policy = (login == DoorLogin::Members).then_some(Policy::Door);
+        match self.set_policy(write, PolicyKey::new(PolicyKind::Door, Some(tenant), host), policy).await {
+            Err(failure) if login == DoorLogin::None && failure.refusal.code == fabric::codes::NOT_FOUND => {
+                self.check_tenant(tenant)
+            }
+            done => done,
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Requests to the API that come from a broker. Each has a token of its own: the broker is trusted with none of the cluster's rights.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use smartnode_api::backend::{Backend, Result};
+use smartnode_api::direct::{Direct, Method};
+use smartnode_api::failure::Failure;
+use smartnode_api::limits::{API_BODY_BYTES_MAX, API_REQUEST_TIMEOUT};
+use smartnode_api::types::Problem;
+use smartnode_outward::target::Commands;
+
+use crate::NodeBackend;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Request {
+    token: String,
+    method: String,
+    path: String,
+    body: Option<Value>,
+}
+
+impl NodeBackend {
+    async fn carry_out_command(&self, id: Option<&str>, request: &[u8]) -> Result<Value> {
+        let read =
+            Some(request).filter(|it| it.len() <= API_BODY_BYTES_MAX).and_then(|it| serde_json::from_slice(it).ok());
+        let Request { token, method, path, body } =
+            read.ok_or_else(|| Failure::invalid("command", "...", "JSON with token, method, path, and perhaps body"))?;
+        let method: Method =
+            method.to_uppercase().parse().map_err(|_| Failure::invalid("method", &method, "a method of HTTP"))?;
+        let direct = Direct::new(Arc::new(self.clone()), self.authenticate(&token, None).await?);
+        let body = body.map(|body| body.to_string()).unwrap_or_default();
+        let answer = tokio::time::timeout(API_REQUEST_TIMEOUT, direct.ask(method, &path, body.into(), id)).await;
+        let answer = answer.map_err(|_| Failure::timeout("this command", API_REQUEST_TIMEOUT))??;
+        Ok(serde_json::from_slice(&answer).unwrap_or_else(|_| json!(String::from_utf8_lossy(&answer))))
+    }
+}
+
+#[async_trait]
+impl Commands for NodeBackend {
+    async fn answer(&self, id: Option<&str>, request: &[u8]) -> Vec<u8> {
+        let answer = match self.carry_out_command(id, request).await {
+            Ok(body) => json!({ "ok": true, "body": body }),
+            Err(failure) => json!({ "ok": false, "problem": Problem::from(&failure) }),
+        };
+        answer.to_string().into_bytes()
+    }
+}

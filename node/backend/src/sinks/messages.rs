@@ -1,0 +1,144 @@
+//! The messages that a sink gets of the ledger behind its cursor, and of logs. Pure.
+
+use fabric::model::{HOUR_MS, Meter, Name, UsageRecord};
+use raft_store::command::{Sink, Topic};
+use raft_store::state::{AuditEntry, PolicyRecord, State};
+use serde_json::{Value, json};
+use smartnode_api::redact::Redaction;
+use smartnode_api::types::Event;
+use smartnode_outward::forms::{Message, Tone};
+use smartnode_storage::logs::LogChunkV1;
+
+use crate::happenings::told;
+
+/// Entries of the audit that are read at once, and entries with records of usage.
+const READ_MAX: [usize; 2] = [512, 4];
+
+/// What a sink has not got.
+#[derive(Debug, Default)]
+pub struct Unsent {
+    /// Each with the index of its entry.
+    pub messages: Vec<(u64, Message)>,
+    /// The ledger was read up to this index.
+    pub read_to: u64,
+    /// Entries that were read.
+    pub entries: usize,
+}
+
+fn has_kind(sink: &Sink, kind: &str) -> bool {
+    let fits = |wanted: &String| wanted.strip_suffix('*').map_or(wanted == kind, |start| kind.starts_with(start));
+    sink.kinds.is_empty() || sink.kinds.iter().any(fits)
+}
+
+fn of_event(id: String, topic: &'static str, event: Event) -> Message {
+    let tone = if event.kind == "unwell" { Tone::Bad } else { Tone::Plain };
+    let data = json!({ "message": event.message, "actor": event.actor });
+    let Event { at_ms, kind, tenant, subject, message: text, .. } = event;
+    Message { id, at_ms, topic, kind, tenant, subject, text, tone, data }
+}
+
+fn of_audit(id: String, entry: &AuditEntry) -> Message {
+    Message {
+        id: id + "-audit",
+        at_ms: entry.at_ms,
+        topic: "audit",
+        kind: entry.verb.clone(),
+        tenant: entry.tenant.as_ref().map(ToString::to_string),
+        subject: entry.about.clone(),
+        text: format!("{}: {} {}: {}", entry.subject, entry.verb, entry.about, entry.result),
+        tone: Tone::Plain,
+        data: serde_json::from_str(&smartnode_backup::audit::line(entry)).unwrap_or_default(),
+    }
+}
+
+fn of_usage(record: &UsageRecord) -> Message {
+    let counted = Meter::ALL.into_iter().zip(record.amounts).filter(|(_, amount)| *amount > 0);
+    Message {
+        id: record.id(),
+        at_ms: record.hour.saturating_mul(HOUR_MS),
+        topic: "usage",
+        kind: record.kind.word().to_owned(),
+        tenant: Some(record.tenant.to_string()),
+        subject: record.name.clone(),
+        data: Value::Object(
+            counted.map(|(meter, amount)| (meter.word().to_owned(), json!(meter.quantity(amount)))).collect(),
+        ),
+        ..Message::default()
+    }
+}
+
+/// A message of the cluster about itself.
+pub fn notice(id: String, at_ms: u64, kind: &str, subject: &str, text: String) -> Message {
+    let (cursor, kind, subject) = (String::new(), kind.to_owned(), subject.to_owned());
+    of_event(id, "alarm", Event { cursor, at_ms, kind, tenant: None, subject, node: None, actor: None, message: text })
+}
+
+/// The lines of a chunk.
+pub fn of_log<'a>(tenant: &'a Name, chunk: &'a LogChunkV1) -> impl Iterator<Item = Message> + 'a {
+    chunk.lines.iter().map(move |line| Message {
+        id: format!("{}-{:x}-{:x}", chunk.machine, line.at_ms, line.ordinal),
+        at_ms: line.at_ms,
+        topic: "log",
+        kind: if line.stderr { "stderr" } else { "stdout" }.to_owned(),
+        tenant: Some(tenant.to_string()),
+        subject: chunk.name.to_string(),
+        text: line.text.clone(),
+        ..Message::default()
+    })
+}
+
+/// The next messages behind a cursor. `epoch` is the cluster's, and `redaction` that of the sink's tenant.
+pub fn unsent(
+    state: &State,
+    record: &PolicyRecord,
+    (epoch, cursor): (u64, u64),
+    redaction: Option<&Redaction>,
+) -> Unsent {
+    let Some(sink) = record.sink() else { return Unsent::default() };
+    let (gets, id) = (|topic| sink.topics.contains(&topic), |index: u64| format!("{epoch:x}-{index:x}"));
+    let is_own = |tenant: &Name| record.key.tenant.as_ref().is_none_or(|root| state.is_within(tenant, root));
+    let entries: Vec<&AuditEntry> =
+        state.audit_since(cursor.max(state.audit_oldest())).into_iter().flatten().take(READ_MAX[0]).collect();
+    let closed: Vec<_> =
+        state.metering.waiting.iter().filter(|it| gets(Topic::Usage) && it.index > cursor).take(READ_MAX[1]).collect();
+    let ends =
+        [entries.get(READ_MAX[0] - 1).map(|last| last.index), closed.get(READ_MAX[1] - 1).map(|last| last.index)];
+    let read_to = ends.into_iter().flatten().min().unwrap_or(state.settings.index).max(cursor);
+    let mut messages = Vec::new();
+    if cursor < state.audit_oldest() && [Topic::Alarms, Topic::Events, Topic::Audit].into_iter().any(gets) {
+        let (words, oldest) =
+            ("this sink was away for too long, and has missed messages".to_owned(), state.audit_oldest());
+        messages.push((cursor + 1, notice(id(oldest) + "-gap", state.settings.at_ms, "gap", &record.key.name, words)));
+    }
+    for entry in entries.iter().filter(|entry| entry.index <= read_to) {
+        // An earlier tenant of that name was somebody else's.
+        let was_there = |tenant: &Name| state.tenants.get(tenant).is_some_and(|it| it.created_ms <= entry.at_ms);
+        if record.key.tenant.is_some()
+            && !entry.tenant.as_ref().is_some_and(|tenant| is_own(tenant) && was_there(tenant))
+        {
+            continue;
+        }
+        if gets(Topic::Audit) && has_kind(sink, &entry.verb) {
+            messages.push((entry.index, of_audit(id(entry.index), entry)));
+        }
+        let Some(event) = told(entry, |node| state.name_of(node)).map(Event::from) else { continue };
+        let topic = match entry.verb.as_str() {
+            "test-sink" if (&entry.tenant, &entry.about) == (&record.key.tenant, &record.key.name) => "event",
+            "begin-trouble" | "end-trouble" if gets(Topic::Alarms) => "alarm",
+            _ if gets(Topic::Events) && has_kind(sink, &event.kind) => "event",
+            _ => continue,
+        };
+        let event = match redaction {
+            Some(redaction) => redaction.event(event, is_own),
+            None => event,
+        };
+        messages.push((entry.index, of_event(id(entry.index), topic, event)));
+    }
+    let is_billed =
+        |it: &&UsageRecord| record.key.tenant.is_none() || state.line_of(it).tenant.parse().is_ok_and(|of| is_own(&of));
+    for closed in closed.iter().filter(|closed| closed.index <= read_to) {
+        messages.extend(closed.records.iter().filter(is_billed).map(|it| (closed.index, of_usage(it))));
+    }
+    messages.sort_by_key(|(index, _)| *index);
+    Unsent { messages, read_to, entries: entries.len() + closed.len() }
+}

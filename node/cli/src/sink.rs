@@ -1,0 +1,232 @@
+//! `sink` and `alarm`: who is told what happens, and what is not well.
+
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Subcommand};
+use fabric::human;
+use serde_json::json;
+use smartnode_api::client::segment;
+use smartnode_api::types::{Alarms, MuteAlarms, PutSink, Sink, Topic};
+use smartnode_settings::config::text;
+use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_settings::units;
+use tokio::time::{Instant, sleep};
+
+use super::lists::list_all;
+use super::output::{self, Row};
+use super::session::Session;
+use super::stdin::first_line_of_stdin;
+
+/// Pause between two looks at a sink that is tested.
+const LOOK: Duration = Duration::from_millis(250);
+
+/// `sink`.
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum SinkCommand {
+    /// Tell an address what happens from now on: in the cluster, or with --tenant in that tenant
+    #[command(visible_alias = "add")]
+    Create(CreateSinkArgs),
+    /// List sinks, and show which ones fail
+    #[command(visible_alias = "ls")]
+    List,
+    /// Send a sink a test, and wait until it has got it
+    Test {
+        /// Name of the sink.
+        name: String,
+    },
+    /// Delete a sink
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// Name of the sink.
+        name: String,
+    },
+}
+
+/// `sink create`.
+#[derive(Debug, Args)]
+pub struct CreateSinkArgs {
+    /// Name of the sink; one of that name is replaced.
+    name: String,
+    /// https://HOST/PATH, smtp://USER:PASSWORD@HOST?from=A&to=B, syslog://HOST or amqp://USER:PASSWORD@HOST; - reads it from
+    /// standard input
+    address: String,
+    /// Form of the messages to an https address [default: by the address, else cloudevents]
+    #[arg(long, value_parser = ["cloudevents", "slack", "discord", "ntfy", "otlp"])]
+    format: Option<String>,
+    /// What it gets (repeatable) [default: alarms]
+    #[arg(long = "topic", value_name = "TOPIC", value_delimiter = ',', value_parser = topic())]
+    topics: Vec<Topic>,
+    /// Only events of this kind, such as machine-moved or 'machine-*' (repeatable)
+    #[arg(long = "kind", value_name = "KIND", value_delimiter = ',')]
+    kinds: Vec<String>,
+    /// Also take requests to the API from the broker's queue smartnode.commands
+    #[arg(long)]
+    commands: bool,
+}
+
+/// `alarm`.
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum AlarmCommand {
+    /// List what is not well, and what is muted
+    #[command(visible_alias = "ls")]
+    List,
+    /// Keep alarms from being told for a while
+    Mute {
+        /// all, a kind such as volume, one thing such as node/n2, or a code such as node-down
+        what: String,
+        /// For how long, 30d at most
+        #[arg(long = "for", value_name = "DURATION", value_parser = units::duration, default_value = "2h")]
+        length: Duration,
+        /// The reason, for others
+        #[arg(long, value_name = "TEXT")]
+        why: Option<String>,
+    },
+    /// End a mute
+    Unmute {
+        /// As it was muted.
+        what: String,
+    },
+}
+
+fn topic() -> impl TypedValueParser<Value = Topic> {
+    let of =
+        |word: String| Topic::ALL.into_iter().find(|(name, _)| *name == word).map_or(Topic::Alarms, |(_, topic)| topic);
+    PossibleValuesParser::new(Topic::ALL.map(|(name, _)| name)).map(of)
+}
+
+fn named(tenant: Option<&String>, name: &str) -> String {
+    tenant.map_or_else(|| name.to_owned(), |tenant| format!("{tenant}/{name}"))
+}
+
+impl Row for Sink {
+    const COLUMNS: &'static [&'static str] = &["name", "address", "format", "gets", "state"];
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+    fn cells(&self, _: u64) -> Vec<String> {
+        let topics = Topic::ALL.into_iter().filter(|(_, topic)| self.topics.contains(topic)).map(|(name, _)| name);
+        let gets: Vec<&str> =
+            topics.chain(self.kinds.iter().map(String::as_str)).chain(self.commands.then_some("(commands)")).collect();
+        let state = self.trouble.as_ref().map_or_else(|| "ok".to_owned(), |why| format!("failing: {why}"));
+        vec![named(self.tenant.as_ref(), &self.name), self.target.clone(), self.format.clone(), gets.join(", "), state]
+    }
+}
+
+/// The query that names the tenant of the command line, if there is one.
+pub fn whose(session: &Session) -> String {
+    session.global.tenant.as_deref().map(|tenant| format!("tenant={}", segment(tenant))).unwrap_or_default()
+}
+
+fn at(session: &Session, path: &str) -> String {
+    format!("/v1/{path}?{}", whose(session)).trim_end_matches('?').to_owned()
+}
+
+async fn test(session: &mut Session, name: &str) -> Result<()> {
+    let path = at(session, &format!("sinks/{}/test", segment(name)));
+    let asked: Sink = session.write(Method::POST, &path, &json!({})).await?;
+    let (deadline, query) = (Instant::now() + session.global.timeout, whose(session));
+    while !session.global.dry_run {
+        let all = list_all::<Sink>(session, "/v1/sinks", &query).await?.items;
+        match all
+            .into_iter()
+            .find(|it| (&it.name, &it.tenant) == (&asked.name, &asked.tenant) && it.revision >= asked.revision)
+        {
+            Some(sink) if sink.sent_to >= asked.revision => break,
+            Some(Sink { trouble: Some(why), .. }) => {
+                return Err(CliError::new(Exit::Failed, format!("sink {name} has not got the test: {why}"))
+                    .hint("the cluster keeps trying"));
+            }
+            _ if Instant::now() > deadline => {
+                return Err(CliError::new(Exit::Timeout, format!("sink {name} has not got the test yet")));
+            }
+            _ => sleep(LOOK).await,
+        }
+    }
+    session.say_done(&format!("sink {name} has got the test"))
+}
+
+/// `sink`.
+pub async fn run(session: &mut Session, command: SinkCommand) -> Result<()> {
+    let output = session.global.output;
+    match command {
+        SinkCommand::Create(CreateSinkArgs { name, address, format, topics, kinds, commands }) => {
+            let address = if address == "-" { text::pasted(&first_line_of_stdin()?) } else { address };
+            let (path, body) = (
+                at(session, &format!("sinks/{}", segment(&name))),
+                PutSink { address, format, topics, kinds, commands },
+            );
+            let sink: Sink = session.write(Method::PUT, &path, &body).await?;
+            if !session.global.dry_run {
+                let secret = if sink.secret.is_some() {
+                    "its requests are signed with this secret, which is shown once; "
+                } else {
+                    ""
+                };
+                session.say(&format!("{secret}to try it: smartnode sink test {name}"));
+            }
+            output::one(output, &sink, &sink.name, || format!("{}\n", sink.secret.as_ref().unwrap_or(&sink.name)))
+        }
+        SinkCommand::List => {
+            let query = whose(session);
+            output::list(output, &list_all::<Sink>(session, "/v1/sinks", &query).await?)
+        }
+        SinkCommand::Test { name } => test(session, &name).await,
+        SinkCommand::Delete { name } => {
+            session.confirm(&format!("Delete the sink {name}"))?;
+            session.write_only(Method::DELETE, &at(session, &format!("sinks/{}", segment(&name))), &json!({})).await?;
+            session.say_done(&format!("sink {name} is deleted"))
+        }
+    }
+}
+
+fn table(Alarms { items, count, mutes }: &Alarms) -> String {
+    let now_ms = output::now_ms();
+    let left =
+        |until_ms: u64| human::duration(Duration::from_secs(until_ms.saturating_sub(now_ms).div_ceil(60_000) * 60));
+    let rows = items.iter().map(|alarm| {
+        let (it, or_none) = (&alarm.trouble, |text: Option<String>| text.unwrap_or_else(|| "-".to_owned()));
+        let (since, muted) =
+            (or_none(it.since_ms.map(|since| human::age(now_ms, since))), or_none(alarm.muted_until_ms.map(left)));
+        vec![format!("{}/{}", it.kind.word(), it.name), it.code.clone(), since, muted, it.reason.clone()]
+    });
+    let mut text = match count {
+        0 => "all is well\n".to_owned(),
+        _ => output::table(&["what", "code", "since", "muted for", "problem"], &rows.collect::<Vec<_>>()),
+    };
+    if *count as usize > items.len() {
+        text += &format!("and {} more\n", *count as usize - items.len());
+    }
+    let rows = mutes.iter().map(|it| {
+        vec![it.what.clone(), it.tenant.clone().unwrap_or_else(|| "-".into()), left(it.until_ms), it.why.clone()]
+    });
+    if !mutes.is_empty() {
+        text = text + "\n" + &output::table(&["muted", "tenant", "for", "why"], &rows.collect::<Vec<_>>());
+    }
+    text
+}
+
+/// `alarm`.
+pub async fn alarm(session: &mut Session, command: AlarmCommand) -> Result<()> {
+    let (what, length, why) = match command {
+        AlarmCommand::List => {
+            let alarms: Alarms = session.client.get(&at(session, "alarms")).await?;
+            let names: Vec<String> =
+                alarms.items.iter().map(|it| format!("{}/{}", it.trouble.kind.word(), it.trouble.name)).collect();
+            return output::one(session.global.output, &alarms, &names.join("\n"), || table(&alarms));
+        }
+        AlarmCommand::Mute { what, length, why } => (what, length, why.unwrap_or_default()),
+        AlarmCommand::Unmute { what } => (what, Duration::ZERO, String::new()),
+    };
+    let words = if length.is_zero() {
+        format!("{what} is told again")
+    } else {
+        format!("{what} is muted for {}", human::duration(length))
+    };
+    let body = MuteAlarms { what, for_ms: length.as_millis() as u64, why };
+    session.write_only(Method::POST, &at(session, "alarms/mute"), &body).await?;
+    session.say_done(&words)
+}

@@ -1,0 +1,138 @@
+//! `sso`: the provider through which people log in, and the login of the command line there.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::{Args, Subcommand};
+use fabric::model::AccessRole;
+use serde_json::json;
+use smartnode_api::client::Client;
+use smartnode_api::failure::Class;
+use smartnode_api::types::{BeginLogin, BegunLogin, FinishLogin, Grant, LoggedIn, Sso};
+use smartnode_settings::config::text;
+use smartnode_settings::error::{CliError, Exit, Result};
+use tokio::time::{Instant, sleep};
+
+use super::files::cannot;
+use super::output;
+use super::session::Session;
+
+/// Time for a person to log in.
+const PATIENCE: Duration = Duration::from_secs(600);
+/// By so much the pause grows when the provider asks for that (RFC 8628, 3.5).
+const SLOWER: Duration = Duration::from_secs(5);
+/// Longest file with a secret.
+const SECRET_BYTES_MAX: u64 = 4_096;
+
+/// `sso`.
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum SsoCommand {
+    /// Set the provider of OpenID Connect, or change what is named
+    Set(SetSsoArgs),
+    /// Show the provider, and the roles of its groups
+    #[command(visible_alias = "inspect")]
+    Show,
+    /// Delete the provider; tokens of past logins stay valid
+    #[command(visible_alias = "rm")]
+    Delete,
+}
+
+/// `sso set`.
+#[derive(Debug, Args)]
+pub struct SetSsoArgs {
+    /// Address of the provider
+    #[arg(long, value_name = "URL")]
+    issuer: Option<String>,
+    /// Name of the cluster at the provider
+    #[arg(long, value_name = "ID")]
+    client_id: Option<String>,
+    /// File with the secret of a confidential client
+    #[arg(long, value_name = "FILE", value_parser = text::path())]
+    client_secret_file: Option<PathBuf>,
+    /// Scopes to ask for [default: "openid profile email"]
+    #[arg(long, value_name = "WORDS")]
+    scopes: Option<String>,
+    /// Claim with a person's groups [default: groups]
+    #[arg(long, value_name = "NAME")]
+    groups_claim: Option<String>,
+    /// Role of a group, or of email:ADDRESS, such as devs=deployer@acme; those that are given replace all present ones (repeatable)
+    #[arg(long = "grant", value_name = "GROUP=ROLE[@TENANT]", value_parser = grant)]
+    grants: Vec<Grant>,
+}
+
+fn grant(text: &str) -> Result<Grant, String> {
+    // The names of groups in LDAP have "=" in them.
+    let (group, given) = text.rsplit_once('=').ok_or("expected GROUP=ROLE@TENANT, GROUP=operator or GROUP=auditor")?;
+    let (role, tenant) = given.split_once('@').map_or((given, None), |(role, tenant)| (role, Some(tenant.to_owned())));
+    let role = role.parse::<AccessRole>().map_err(|error| error.to_string())?;
+    Ok(Grant { group: group.to_owned(), role: role.into(), tenant })
+}
+
+async fn set(session: &mut Session, args: SetSsoArgs) -> Result<()> {
+    let known: Sso = match session.client.get("/v1/sso").await {
+        Err(failure) if failure.class == Class::NotFound => Sso::default(),
+        known => known?,
+    };
+    let read = |file: PathBuf| {
+        text::read(&file, SECRET_BYTES_MAX)
+            .map(|it| it.trim().to_owned())
+            .map_err(|error| cannot("read", &file, &error))
+    };
+    let issuer = args.issuer.unwrap_or_else(|| known.issuer.clone());
+    let sso = Sso {
+        client_id: args.client_id.unwrap_or(known.client_id),
+        client_secret: args
+            .client_secret_file
+            .map(read)
+            .transpose()?
+            .or(known.client_secret.filter(|_| issuer == known.issuer)),
+        issuer,
+        scopes: args.scopes.or(known.scopes),
+        groups_claim: args.groups_claim.or(known.groups_claim),
+        grants: if args.grants.is_empty() { known.grants } else { args.grants },
+    };
+    session.write_only(Method::PUT, "/v1/sso", &sso).await?;
+    session.say_done(if sso.grants.is_empty() {
+        "nobody gets in yet: --grant gives groups roles"
+    } else {
+        "people log in by: smartnode context login URL --sso"
+    })
+}
+
+/// `sso`.
+pub async fn run(session: &mut Session, command: SsoCommand) -> Result<()> {
+    match command {
+        SsoCommand::Set(args) => set(session, args).await,
+        SsoCommand::Show => {
+            let sso: Sso = session.client.get("/v1/sso").await?;
+            output::inspect(session.global.output, &sso, &sso.issuer)
+        }
+        SsoCommand::Delete => {
+            session.confirm("Delete the provider of logins")?;
+            session.write_only(Method::DELETE, "/v1/sso", &json!({})).await?;
+            session.say_done("people get in by tokens alone")
+        }
+    }
+}
+
+/// Lets the person log in at the provider in any browser, and returns their token.
+pub async fn log_in(client: &mut Client, tenant: Option<String>) -> Result<String> {
+    let begun: BegunLogin = client.send(Method::POST, "/v1/login/begin", &BeginLogin::default()).await?;
+    let words = format!("open {} and confirm the code {}", begun.url, begun.user_code.unwrap_or_default());
+    output::is_taken(anstream::stderr(), words.replace(char::is_control, "") + "\n")?;
+    let (asked, deadline) =
+        (FinishLogin { verifier: begun.verifier, tenant, ..FinishLogin::default() }, Instant::now() + PATIENCE);
+    let (mut pause, mut why) = (Duration::from_millis(begun.interval_ms.unwrap_or(5_000)), None);
+    while Instant::now() < deadline {
+        sleep(pause).await;
+        match client.send(Method::POST, "/v1/login/finish", &asked).await {
+            Ok(LoggedIn { token: Some(token), .. }) => return Ok(token),
+            Ok(LoggedIn { slow_down, .. }) => (pause, why) = (pause + SLOWER * u32::from(slow_down), None),
+            Err(failure) if failure.class == Class::Unreachable => why = Some(failure),
+            Err(failure) => return Err(failure.into()),
+        }
+    }
+    Err(why.map_or_else(|| CliError::new(Exit::Timeout, "nobody has logged in within ten minutes"), CliError::from))
+}

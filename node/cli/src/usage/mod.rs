@@ -1,0 +1,158 @@
+//! `usage`, `price` and `budget`.
+
+mod prices;
+mod sheets;
+
+use std::path::PathBuf;
+
+use axum::http::Method;
+use clap::{Args, Subcommand};
+use fabric::model::{Meter, month_of, month_text, parse_month};
+use serde_json::json;
+use smartnode_api::types::{Prices, SetBudget, UsageReport, money};
+use smartnode_settings::config::text;
+use smartnode_settings::error::{CliError, Exit, Result};
+
+use super::files::cannot;
+use super::flags::Output;
+use super::output;
+use super::session::Session;
+use super::sink::whose;
+
+/// Longest file with prices.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// `usage`, and `price list`.
+#[derive(Debug, Args)]
+pub struct UsageArgs {
+    /// The month by UTC: 2026-12, or last [default: this one]
+    #[arg(long, value_name = "MONTH", num_args = 0..=1, default_missing_value = "this", value_parser = month)]
+    month: Option<String>,
+}
+
+/// `price`.
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum PriceCommand {
+    /// Set the price list; meters without a price are free
+    Set {
+        /// Prices for a unit of meters, such as cpu-reserved=0.012EUR; price list names meters and units
+        #[arg(value_name = "METER=PRICE", required_unless_present = "file", conflicts_with = "file")]
+        prices: Vec<String>,
+        /// A file with a meter, its price and the currency on each line
+        #[arg(long, value_name = "FILE", value_parser = text::path())]
+        file: Option<PathBuf>,
+        /// The first month for which it holds [default: this one]
+        #[arg(long, value_name = "MONTH", value_parser = month)]
+        from: Option<String>,
+    },
+    /// Show the meters with their prices
+    #[command(visible_alias = "ls")]
+    List(UsageArgs),
+}
+
+/// `budget`.
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum BudgetCommand {
+    /// Say what the tenant and those below it may spend in a month; alarms begin at 80 % and 100 %
+    Set {
+        /// In the currency of the prices, such as 50
+        #[arg(value_parser = prices::amount)]
+        amount: (u64, Option<String>),
+        /// Stop their machines when it is used up, until it is raised or the month ends
+        #[arg(long)]
+        stop: bool,
+    },
+    /// List budgets, with what is spent
+    #[command(visible_alias = "ls")]
+    List,
+    /// Delete the tenant's budget
+    #[command(visible_alias = "rm")]
+    Delete,
+}
+
+fn month(text: &str) -> Result<String, String> {
+    let now = month_of(output::now_ms());
+    let month = match text {
+        "this" => Some(now),
+        "last" => Some(if now % 100 == 1 { now - 89 } else { now - 1 }),
+        text => parse_month(text),
+    };
+    month.map(month_text).ok_or_else(|| "expected a month such as 2026-12, this or last".to_owned())
+}
+
+async fn report(session: &mut Session, month: Option<String>) -> Result<UsageReport> {
+    let query: Vec<String> = month.map(|month| format!("month={month}")).into_iter().chain([whose(session)]).collect();
+    Ok(session.client.get(format!("/v1/usage?{}", query.join("&")).trim_end_matches(['?', '&'])).await?)
+}
+
+/// `usage`.
+pub async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
+    let report = report(session, args.month).await?;
+    if report.partial {
+        session.say("a node does not answer: its last hours may be missing");
+    }
+    match session.global.output {
+        Output::Csv => output::print(&sheets::csv(&report)),
+        Output::Focus => output::print(&sheets::focus(&report)),
+        output => output::one(output, &report, &money(report.cost_micros), || sheets::text(&report)),
+    }
+}
+
+fn table(prices: &Prices) -> String {
+    let price = |meter: Meter| {
+        prices
+            .price_micros
+            .get(meter.word())
+            .map_or_else(|| "-".to_owned(), |it| format!("{} {}", money(*it), prices.currency))
+    };
+    output::table(
+        &["meter", "unit", "price"],
+        &Meter::ALL.map(|meter| vec![meter.word().to_owned(), meter.unit().to_owned(), price(meter)]),
+    )
+}
+
+/// `price`.
+pub async fn price(session: &mut Session, command: PriceCommand) -> Result<()> {
+    let prices: Prices = match command {
+        PriceCommand::List(args) => report(session, args.month).await?.prices.unwrap_or_default(),
+        PriceCommand::Set { prices, file, from } => {
+            let lines = match &file {
+                Some(file) => text::read(file, FILE_BYTES_MAX).map_err(|error| cannot("read", file, &error))?,
+                None => prices.join("\n"),
+            };
+            let list = prices::list(lines.split(['\r', '\n'])).map_err(|why| CliError::new(Exit::Usage, why))?;
+            let path = from.map_or_else(|| "/v1/prices".to_owned(), |month| format!("/v1/prices?month={month}"));
+            session.write(Method::PUT, &path, &list).await?
+        }
+    };
+    output::one(session.global.output, &prices, &prices.currency, || table(&prices))
+}
+
+/// `budget`.
+pub async fn budget(session: &mut Session, command: BudgetCommand) -> Result<()> {
+    let (path, tenant) = (session.tenant_path("budget"), session.global.tenant().to_owned());
+    match command {
+        BudgetCommand::Set { amount: (budget_micros, named), stop } => {
+            let report = report(session, None).await?;
+            let currency = sheets::currency(&report);
+            if let Some(named) = named.filter(|named| !currency.is_empty() && named != currency) {
+                return Err(CliError::new(Exit::Usage, format!("the prices are in {currency}, not in {named}")));
+            }
+            session.write::<_, SetBudget>(Method::PUT, &path, &SetBudget { budget_micros, stop }).await?;
+            session.say_done(&format!("tenant {tenant} may spend {} {currency} a month", money(budget_micros)))
+        }
+        BudgetCommand::List => {
+            let report = report(session, None).await?;
+            let names: Vec<&str> = report.budgets.iter().map(|budget| &budget.tenant[..]).collect();
+            output::one(session.global.output, &json!({ "items": report.budgets }), &names.join("\n"), || {
+                sheets::budgets(&report)
+            })
+        }
+        BudgetCommand::Delete => {
+            session.write_only(Method::DELETE, &path, &json!({})).await?;
+            session.say_done(&format!("tenant {tenant} has no budget any more"))
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Amounts of money and price lists, as people write them. Pure.
+
+use smartnode_api::types::Prices;
+
+/// Reads `12`, `0.5`, `0,012` or `12.50 EUR`: millionths, and the currency if it is named.
+///
+/// # Errors
+/// The words for the user.
+pub fn amount(text: &str) -> Result<(u64, Option<String>), String> {
+    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let currency = Some(text[number.len()..].to_ascii_uppercase()).filter(|currency| !currency.is_empty());
+    let (whole, fraction) = number.trim().split_once(['.', ',']).unwrap_or((number.trim(), ""));
+    // "1,500" is one and a half to some, and fifteen hundred to others.
+    let is_doubtful = number.contains(',') && fraction.len() == 3 && whole != "0";
+    let digits = format!("{whole}{fraction:0<6}");
+    let is_plain = !whole.is_empty() && fraction.len() <= 6 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    match digits.parse() {
+        Ok(micros) if is_plain && !is_doubtful && currency.as_ref().is_none_or(|it| it.len() == 3) => {
+            Ok((micros, currency))
+        }
+        _ => Err(format!(
+            "invalid amount {text:?}: expected a number with up to six decimals and a currency, such as 0.012 EUR"
+        )),
+    }
+}
+
+/// Reads entries such as `cpu-used=0.012EUR`, or the lines of a file: a meter, an amount and a currency, with spaces, `=`, `;` or
+/// `,` between them. `#` begins a comment, and a first line that begins with `meter` is a heading.
+///
+/// # Errors
+/// The words for the user.
+pub fn list<'a>(entries: impl Iterator<Item = &'a str>) -> Result<Prices, String> {
+    let (mut prices, is_gap) = (Prices::default(), |c: char| c.is_whitespace() || "=;,:".contains(c));
+    for entry in entries.map(|entry| entry.split('#').next().unwrap_or_default().replace('"', "")) {
+        let entry = entry.trim_matches(is_gap);
+        let (meter, price) = entry.split_once(is_gap).unwrap_or((entry, ""));
+        let meter = meter.to_ascii_lowercase().replace('_', "-");
+        if meter.is_empty() || (meter == "meter" && prices.price_micros.is_empty()) {
+            continue;
+        }
+        let number = price.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+        let (micros, currency) = amount(&format!("{}{}", number.trim_matches(is_gap), &price[number.len()..]))
+            .map_err(|why| format!("{meter}: {why}"))?;
+        match currency {
+            Some(other) if !prices.currency.is_empty() && other != prices.currency => {
+                return Err(format!(
+                    "{meter} is in {other}, and other prices are in {}: a list has one currency",
+                    prices.currency
+                ));
+            }
+            Some(currency) => prices.currency = currency,
+            None => {}
+        }
+        if prices.price_micros.insert(meter.clone(), micros).is_some() {
+            return Err(format!("{meter} has two prices"));
+        }
+    }
+    match prices.currency.is_empty() {
+        true => Err("no price names a currency, as in cpu-reserved=0.012EUR".to_owned()),
+        false => Ok(prices),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_price_list_is_read_as_people_write_it() {
+        for text in [
+            "cpu-used=0.012EUR\ndisk=2",
+            "Meter;Price;Currency\r\nCPU_USED;0,012;eur\r\ndisk;2;EUR;\r\n\r\n",
+            "# ours\ncpu-used\t0.012\tEUR # an hour\n\"disk\",\"2.0\",\"EUR\"",
+        ] {
+            let read = list(text.lines()).unwrap();
+            assert_eq!(
+                (&read.currency[..], Vec::from_iter(read.price_micros.into_values())),
+                ("EUR", vec![12_000, 2_000_000]),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_price_list_that_could_mean_two_things_is_refused() {
+        for (text, words) in [
+            ("disk=1EUR\ntraffic=1USD", "one currency"),
+            ("disk=1EUR\ndisk=2", "two prices"),
+            ("disk=1", "names a currency"),
+            ("disk=1,500EUR", "invalid amount"),
+            ("disk=-1EUR", "invalid amount"),
+            ("disk=0.0000001EUR", "six decimals"),
+            ("disk=99999999999999999999EUR", "invalid amount"),
+            ("disk=€1", "invalid amount"),
+        ] {
+            assert!(list(text.lines()).unwrap_err().contains(words), "{text}");
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! A month's report for people, for spreadsheets, and in the columns of FOCUS 1.2. Pure.
+
+use fabric::model::{month_text, next_month, parse_month};
+use smartnode_api::types::{UsageLine, UsageReport, money};
+
+use crate::output;
+
+/// A cell of CSV. A spreadsheet takes no text for a formula.
+fn cell(text: &str) -> String {
+    let guard = if text.starts_with(['=', '+', '-', '@', '\t', '\r']) { "'" } else { "" };
+    match text.contains([',', ';', '"', '\r', '\n']) {
+        true => format!("\"{guard}{}\"", text.replace('"', "\"\"")),
+        false => format!("{guard}{text}"),
+    }
+}
+
+/// The rows that `columns` makes of the lines, below their titles.
+fn sheet<const N: usize>(report: &UsageReport, columns: impl Fn(&UsageLine) -> [(&'static str, String); N]) -> String {
+    let titles = columns(&UsageLine::default()).map(|(title, _)| title.to_owned());
+    let rows = report.lines.iter().map(|line| columns(line).map(|(_, text)| cell(&text)));
+    std::iter::once(titles).chain(rows).map(|row| row.join(",") + "\r\n").collect()
+}
+
+/// The currency of a report; empty without prices.
+pub fn currency(report: &UsageReport) -> &str {
+    report.prices.as_ref().map_or("", |prices| &prices.currency)
+}
+
+/// A row for each line.
+pub fn csv(report: &UsageReport) -> String {
+    sheet(report, |line| {
+        [
+            ("month", report.month.clone()),
+            ("tenant", line.tenant.clone()),
+            ("kind", line.kind.clone()),
+            ("name", line.name.clone()),
+            ("meter", line.meter.clone()),
+            ("quantity", format!("{:.9}", line.quantity)),
+            ("unit", line.unit.clone()),
+            ("price", money(line.price_micros)),
+            ("cost", money(line.cost_micros)),
+            ("currency", currency(report).to_owned()),
+        ]
+    })
+}
+
+/// The same with the mandatory columns of FOCUS, and those about resources and prices.
+pub fn focus(report: &UsageReport) -> String {
+    let month = parse_month(&report.month).unwrap_or_default();
+    let [start, end] = [month, next_month(month)].map(|month| format!("{}-01T00:00:00Z", month_text(month)));
+    sheet(report, |line| {
+        let (cost, quantity, own) = (money(line.cost_micros), format!("{:.9}", line.quantity), str::to_owned);
+        let (category, service) = match line.meter.as_str() {
+            "disk" | "copies" => ("Storage", "Volumes"),
+            "traffic" | "requests" => ("Networking", "Network"),
+            _ => ("Compute", "Machines"),
+        };
+        [
+            ("BilledCost", cost.clone()),
+            ("BillingAccountId", line.tenant.clone()),
+            ("BillingAccountName", line.tenant.clone()),
+            // The code of ISO 4217 for no currency.
+            ("BillingCurrency", own(if report.prices.is_some() { currency(report) } else { "XXX" })),
+            ("BillingPeriodEnd", end.clone()),
+            ("BillingPeriodStart", start.clone()),
+            ("ChargeCategory", own("Usage")),
+            ("ChargeClass", String::new()),
+            ("ChargeDescription", format!("{} of {} {}", line.meter, line.kind, line.name)),
+            ("ChargeFrequency", own("Usage-Based")),
+            ("ChargePeriodEnd", end.clone()),
+            ("ChargePeriodStart", start.clone()),
+            ("ConsumedQuantity", quantity.clone()),
+            ("ConsumedUnit", line.unit.clone()),
+            ("ContractedCost", cost.clone()),
+            ("EffectiveCost", cost.clone()),
+            ("InvoiceIssuerName", own("smartnode")),
+            ("ListCost", cost),
+            ("ListUnitPrice", money(line.price_micros)),
+            ("PricingQuantity", quantity),
+            ("PricingUnit", line.unit.clone()),
+            ("ProviderName", own("smartnode")),
+            ("PublisherName", own("smartnode")),
+            ("ResourceId", format!("{}/{}/{}", line.tenant, line.kind, line.name)),
+            ("ResourceName", line.name.clone()),
+            ("ResourceType", line.kind.clone()),
+            ("ServiceCategory", own(category)),
+            ("ServiceName", own(service)),
+            ("SkuId", line.meter.clone()),
+        ]
+    })
+}
+
+/// Money in hundredths, as on a bill.
+pub fn rounded(micros: u64) -> String {
+    money(micros.saturating_add(5_000) / 10_000 * 10_000)
+}
+
+/// The budgets of a report as a table.
+pub fn budgets(report: &UsageReport) -> String {
+    let rows = report.budgets.iter().map(|it| {
+        let [budget, spent] =
+            [it.budget_micros, it.cost_micros].map(|micros| format!("{} {}", rounded(micros), currency(report)));
+        let share = u128::from(it.cost_micros) * 100 / u128::from(it.budget_micros.max(1));
+        vec![
+            it.tenant.clone(),
+            budget,
+            format!("{spent} ({share} %)"),
+            if it.stop { "stops machines" } else { "alarm" }.to_owned(),
+        ]
+    });
+    output::table(&["tenant", "budget", "spent", "when used up"], &rows.collect::<Vec<_>>())
+}
+
+/// The report for people: a part for each tenant, with its sum.
+pub fn text(report: &UsageReport) -> String {
+    let (mut text, columns) =
+        (format!("Usage in {} (UTC)\n", report.month), if report.prices.is_some() { 6 } else { 4 });
+    for lines in report.lines.chunk_by(|a, b| a.tenant == b.tenant) {
+        let rows = lines.iter().map(|it| {
+            let (what, quantity) = (format!("{} {}", it.kind, it.name), format!("{:12.4}", it.quantity));
+            [
+                what,
+                it.meter.clone(),
+                quantity,
+                it.unit.clone(),
+                money(it.price_micros),
+                format!("{:>10}", rounded(it.cost_micros)),
+            ][..columns]
+                .to_vec()
+        });
+        let titles = &["of", "meter", "quantity", "unit", "price", "cost"][..columns];
+        text += &format!("\nTenant {}\n{}", lines[0].tenant, output::table(titles, &rows.collect::<Vec<_>>()));
+        if report.prices.is_some() {
+            let sum = lines.iter().map(|line| line.cost_micros).fold(0, u64::saturating_add);
+            text += &format!("Sum of {}: {} {}\n", lines[0].tenant, rounded(sum), currency(report));
+        }
+    }
+    text += &match &report.prices {
+        _ if report.lines.is_empty() => "\nNothing was used.\n".to_owned(),
+        Some(prices) => format!("\nTotal: {} {}\n", rounded(report.cost_micros), prices.currency),
+        None => "\nThere are no prices for this month.\n".to_owned(),
+    };
+    if report.budgets.is_empty() { text } else { text + "\n" + &budgets(report) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_spreadsheet_finds_no_formula_and_the_year_goes_on() {
+        let line = UsageLine {
+            tenant: "@acme".into(),
+            name: "=HYPERLINK(\"x\",1)".into(),
+            cost_micros: 1_500,
+            ..UsageLine::default()
+        };
+        let report = UsageReport { month: "2026-12".into(), lines: vec![line], ..UsageReport::default() };
+        assert_eq!(
+            csv(&report).lines().nth(1),
+            Some(r#"2026-12,'@acme,,"'=HYPERLINK(""x"",1)",,0.000000000,,0.00,0.0015,"#)
+        );
+        assert!(
+            focus(&report).contains("\r\n0.0015,'@acme,'@acme,XXX,2027-01-01T00:00:00Z,2026-12-01T00:00:00Z,Usage,")
+        );
+        assert_eq!([4_999, 5_000, 12_344_999].map(rounded), ["0.00", "0.01", "12.34"]);
+    }
+}

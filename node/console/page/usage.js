@@ -1,0 +1,36 @@
+// What tenants have used in a month and what it costs, as a page that can be printed; and their budgets.
+import { S, T, bare, cli, get, href, io } from './state.js';
+import { h, action, answer, command, meter, missing, opens, page, section, table } from './parts.js';
+import { simple } from './form.js';
+import { Mistake } from './words.js';
+
+const monthAt = (back, d = new Date(S.now)) => new Date(Date.UTC(d.getUTCFullYear(), d.getUTCMonth() - back)).toISOString().slice(0, 7);
+
+function micros(text) {
+  if (!/^\d{1,9}(\.\d{1,2})?$/.test(text)) throw new Mistake(`"${text}" is not an amount, such as 50 or 12.50`);
+  return Math.round(text * 100) * 1e4;
+}
+
+export function usage(asked) {
+  const months = Array.from({ length: 14 }, (_, back) => monthAt(back)), month = months.includes(asked) ? asked : months[0];
+  const path = `v1/usage?month=${month}&tenant=${encodeURIComponent(S.tenant)}`, report = get(path, 30e3), budget = report?.budgets.find((b) => b.tenant === S.tenant);
+  const money = (amount) => `${(amount / 1e6).toFixed(2)} ${report.prices?.currency || ''}`, priced = !!report?.prices;
+  // A table shows a hundred rows, and a bill all of them.
+  const parts = Array.from({ length: Math.ceil((report?.lines.length || 0) / 100) }, (_, at) => report.lines.slice(at * 100, at * 100 + 100));
+  return page(`Usage of ${S.tenant} in ${month}`, { sub: 'With the tenants below it. Months are by UTC.',
+    acts: [h('select', { 'aria-label': 'Month', onchange: (e) => io.go(href(['usage', e.target.value])) }, months.map((it) => h('option', { value: it, selected: it === month }, it))),
+      action('Print', '', () => io.print()), budget && opens('No budget', 'admin', ['budget-delete']), opens('Budget', 'admin', ['budget-set'])] },
+  !report ? missing(path) : [report.partial && answer('unknown', 'A node does not answer, so its last hours may be missing.'),
+    section(priced ? `Total: ${money(report.cost_micros)}` : 'No prices', null, !parts.length && h('p.soft', 'Nothing was used.'),
+      parts.map((lines) => table('Usage', ['Of', 'Tenant', 'Meter', '#Quantity', 'Unit', priced && '#Price', priced && '#Cost'], lines,
+        (l) => [`${l.kind} ${l.name}`, l.tenant, l.meter, l.quantity.toFixed(4), l.unit, String(l.price_micros / 1e6), money(l.cost_micros)])), command(bare('--tenant', S.tenant, 'usage', '--month', month, '-o', 'csv'))),
+    report.budgets.length > 0 && section('Budgets', null, table('Budgets', ['Tenant', '#Budget', '#Spent', 'Used', 'When used up'], report.budgets,
+      (b) => [b.tenant, money(b.budget_micros), money(b.cost_micros), b.budget_micros > 0 && meter('', b.cost_micros, b.budget_micros), b.stop ? 'machines stop' : 'an alarm']))]);
+}
+
+export const forms = {
+  'budget-set': () => ({ title: `Budget of ${S.tenant}`, up: ['usage'], role: 'admin', button: 'Set the budget', intro: 'Alarms begin at 80 % and at 100 % of it.',
+    fields: [{ id: 'amount', label: 'A month', needed: true, help: 'In the currency of the prices' }, { id: 'stop', label: 'Stop its machines when it is used up', check: true }],
+    request: (v) => ['PUT', T('budget'), { budget_micros: micros(v.amount), stop: !!v.stop }], line: (v) => cli('budget', 'set', v.amount, !!v.stop && '--stop') }),
+  'budget-delete': () => simple(`Delete the budget of ${S.tenant}`, ['usage'], 'admin', ['DELETE', T('budget')], cli('budget', 'delete')),
+};

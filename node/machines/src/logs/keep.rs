@@ -1,0 +1,144 @@
+//! Keeps the lines that nodes send, searches them, and drops the oldest.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::ids::NodeId;
+use fabric::model::{Name, Role};
+use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::{records, wire};
+use raft_store::command::{Policy, PolicyKind};
+use raft_store::state::State;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_member::asks;
+use smartnode_member::cluster::pause;
+use smartnode_storage::logs::{FoundV1, LogChunkV1, LogQueryV1, LogStore, Retention, owner, tenant_of};
+use smartnode_storage::stream::blocking;
+
+use crate::context::{Context, Starting, started};
+
+/// Gives a voter lines to keep.
+pub const KEEP_LOGS: Kind = 378;
+/// Asks a node for lines that it keeps.
+pub const SEARCH_LOGS: Kind = 379;
+/// Bytes and milliseconds that are kept of a tenant without a policy.
+const USUAL: (u64, u64) = (256 << 20, 7 * 24 * 3_600_000);
+/// Most bytes of all tenants on a node. It is a twentieth of the disk where that is less.
+pub const ALL_BYTES_MAX: u64 = 16 << 30;
+/// Pause between two removals of old lines.
+const PRUNE: Duration = Duration::from_secs(10);
+
+/// The request of [`KEEP_LOGS`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct KeepLogsV1 {
+    /// Whose machines they are.
+    pub tenant: Name,
+    /// Their lines.
+    pub chunks: Vec<LogChunkV1>,
+}
+
+records!(KeepLogsV1 = (584, 1));
+
+/// A tenant, and those above it.
+fn lineage<'a>(state: &'a State, tenant: &'a Name) -> impl Iterator<Item = &'a Name> {
+    std::iter::successors(Some(tenant), |tenant| state.tenants.get(*tenant)?.parent.as_ref())
+}
+
+/// Bytes and milliseconds that are kept of a tenant's logs: the least that was set for it or above it.
+pub fn retention(state: &State, tenant: &Name) -> (u64, u64) {
+    let set = lineage(state, tenant).filter_map(|tenant| match state.policy(PolicyKind::Logs, Some(tenant), "")? {
+        Policy::Logs { bytes, for_ms } => Some((*bytes, *for_ms)),
+        _ => None,
+    });
+    set.reduce(|a, b| (a.0.min(b.0), a.1.min(b.1))).unwrap_or(USUAL)
+}
+
+fn top_of(state: &State, owner: &str) -> Option<Name> {
+    lineage(state, &tenant_of(owner)?.0).last().cloned()
+}
+
+/// Serves [`KEEP_LOGS`] and [`SEARCH_LOGS`].
+pub fn register(router: &mut Router, starting: &Starting) {
+    let here = starting.clone();
+    router.on(KEEP_LOGS, move |peer, body| serve_keep(here.clone(), peer, body));
+    let here = starting.clone();
+    router.on(SEARCH_LOGS, move |peer, body| serve_search(here.clone(), peer, body));
+}
+
+async fn serve_keep(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let worker = asks::operator(peer).is_err().then_some(peer.id);
+    keep(&*started(&starting)?, worker, asks::read(&body)?).await.map(|()| Vec::new())
+}
+
+async fn serve_search(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    asks::operator(peer)?;
+    Ok(wire::encode(&search(&*started(&starting)?, asks::read(&body)?).await?))
+}
+
+fn store(context: &Context) -> Result<Arc<LogStore>, Refusal> {
+    let store = context.hosting.logs.store.get().filter(|_| context.cluster.role == Role::Voter);
+    store.cloned().ok_or_else(|| Refusal::new("not-ready", "this node keeps no logs"))
+}
+
+/// Keeps lines. Of a worker it takes those of its own machines alone.
+pub(super) async fn keep(context: &Context, worker: Option<NodeId>, mut ask: KeepLogsV1) -> Result<(), Refusal> {
+    let store = store(context)?;
+    if context.hosting.room.borrow().full {
+        return Err(Refusal::new("not-ready", "the disk of this node is full"));
+    }
+    let directory = context.cluster.ledger.read(|state| {
+        let is_its = |chunk: &LogChunkV1, node: NodeId| {
+            let record =
+                state.machines.get(&chunk.machine).filter(|it| it.tenant == ask.tenant && it.name == chunk.name);
+            record
+                .and_then(|record| record.placement)
+                .is_some_and(|at| at.node == node || at.previous.is_some_and(|was| was.node == node))
+        };
+        ask.chunks.retain(|chunk| chunk.name.is_valid() && worker.is_none_or(|node| is_its(chunk, node)));
+        let tenant = state.tenants.get(&ask.tenant).filter(|_| retention(state, &ask.tenant).0 > 0)?;
+        Some(owner(&tenant.name, tenant.created_ms))
+    });
+    let (Some(directory), now_ms) = (directory.filter(|_| !ask.chunks.is_empty()), context.cluster.now_ms()) else {
+        return Ok(());
+    };
+    let added = blocking(move || store.add(&directory, &ask.chunks, now_ms)).await;
+    added.and_then(|added| added).map_err(|error| Refusal::internal(error.to_string()))
+}
+
+/// Searches the lines that this node keeps.
+///
+/// # Errors
+/// When it keeps none.
+pub async fn search(context: &Context, query: LogQueryV1) -> Result<FoundV1, Refusal> {
+    let (store, top) = (store(context)?, context.cluster.ledger.read(|state| top_of(state, &query.owner)));
+    let place = context.hosting.logs.searches.wait(&top).await;
+    // The place is held while the thread runs, also after its client has gone.
+    let found = blocking(move || (store.search(&query), place).0).await;
+    found.map_err(|error| Refusal::internal(error.to_string()))
+}
+
+/// Removes old lines until the node stops.
+pub async fn prune(context: Arc<Context>) {
+    let Context { cluster, hosting, .. } = &*context;
+    while pause(cluster, PRUNE).await {
+        let Ok(store) = store(&context) else { return };
+        let listed = store.clone();
+        let owners = blocking(move || listed.owners()).await.unwrap_or_default();
+        // Nothing is deleted on the word of an old replica.
+        if owners.is_empty() || cluster.ledger.linearizable().await.is_err() {
+            continue;
+        }
+        let now_ms = cluster.now_ms().min(cluster.ledger.now_ms());
+        let kept = |state: &State, owner: &str| {
+            let is_there =
+                |(name, made): &(Name, u64)| state.tenants.get(name).is_some_and(|it| it.created_ms == *made);
+            let (bytes, for_ms) = tenant_of(owner).filter(is_there).map_or((0, 0), |(name, _)| retention(state, &name));
+            Retention { bytes, oldest_ms: now_ms.saturating_sub(for_ms), top: top_of(state, owner) }
+        };
+        let kept: BTreeMap<String, Retention> =
+            cluster.ledger.read(|state| owners.into_iter().map(|owner| (owner.clone(), kept(state, &owner))).collect());
+        let all_bytes = hosting.host.disk().map_or(ALL_BYTES_MAX, |disk| ALL_BYTES_MAX.min(disk.total_bytes / 20));
+        let _ = blocking(move || store.prune(&kept, all_bytes)).await;
+    }
+}

@@ -1,0 +1,181 @@
+//! Reads the new lines of this node's machines, and sends them to the voters that keep them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::ids::{Digest, MachineId, NodeId};
+use fabric::limits::CALL_TIMEOUT;
+use fabric::model::{Name, Role, SERVICE_LABEL};
+use fabric::wire;
+use smartnode_member::cluster::pause;
+use smartnode_runtime::log::{Line, Selection};
+use smartnode_storage::logs::{KeptLineV1, LogChunkV1};
+use smartnode_storage::stream::blocking;
+use tokio::time::timeout;
+
+use super::keep::{KEEP_LOGS, KeepLogsV1, keep, retention};
+use super::state::Followed;
+use crate::context::Context;
+
+/// The feature level from which voters keep logs.
+const KEPT_AT: u32 = 4;
+/// Pause between two rounds.
+const ROUND: Duration = Duration::from_secs(2);
+/// A machine that has printed nothing for so many rounds is read in only one of as many.
+const IDLE_ROUNDS: u32 = 5;
+/// Bytes that are read of one machine in a round, and bytes of all that wait. A machine that prints more for long loses lines
+/// when its own log is rotated.
+const BYTES_MAX: [usize; 2] = [512 << 10, 8 << 20];
+/// A request is closed at this size.
+const REQUEST_BYTES: usize = 512 << 10;
+/// Time for the last lines of a machine whose disk is about to go.
+const LAST_WORDS: Duration = Duration::from_secs(8);
+/// Nodes that keep each line.
+const COPIES: usize = 2;
+/// Name of the note with the times of the last lines that were sent.
+const NOTE: &str = "shipped";
+
+fn bytes(chunk: &LogChunkV1) -> usize {
+    chunk.lines.iter().map(|line| line.text.len() + 32).sum()
+}
+
+fn follow(context: &Context, machine: MachineId) -> Option<Followed> {
+    let since_ms = context.hosting.logs.outbox().sent.get(&machine.to_string()).map_or(0, |sent| sent.0);
+    context.cluster.ledger.read(|state| {
+        let record = state.machines.get(&machine).filter(|_| state.settings.feature_level >= KEPT_AT)?;
+        let service = record.spec.labels.get(SERVICE_LABEL).and_then(|name| name.parse().ok());
+        let head = LogChunkV1 { machine, name: record.name.clone(), service, forwards: false, lines: Vec::new() };
+        Some(Followed { tenant: record.tenant.clone(), head, after: None, last: (since_ms, 0), idle: 0 })
+    })
+}
+
+/// Puts new lines of a machine into the outbox.
+async fn collect(context: &Context, machine: MachineId, is_last: bool) {
+    let logs = &context.hosting.logs;
+    let mut all = logs.followed.lock().await;
+    if !all.contains_key(&machine) {
+        all.extend(follow(context, machine).map(|followed| (machine, followed)));
+    }
+    let Some(followed) = all.get_mut(&machine) else { return };
+    followed.idle = followed.idle.wrapping_add(1);
+    let rests = !is_last && followed.idle > IDLE_ROUNDS && !followed.idle.is_multiple_of(IDLE_ROUNDS);
+    if rests || context.cluster.ledger.read(|state| retention(state, &followed.tenant).0 == 0) {
+        return;
+    }
+    let since_ms = followed.after.is_none().then_some(followed.last.0);
+    let selection = Selection { since_ms, after: followed.after, own: true, ..Selection::default() };
+    let (Ok(mut parts), mut read) = (context.hosting.runtime.read_log(machine, selection).await, 0) else {
+        return;
+    };
+    while (is_last || read < BYTES_MAX[0]) && logs.outbox().bytes < BYTES_MAX[1] * (1 + usize::from(is_last)) {
+        let Some(part) = parts.recv().await else { break };
+        let mut chunk = followed.head.clone();
+        for Line { at_ms, stderr, text, .. } in part.lines {
+            let ordinal = if at_ms == followed.last.0 { followed.last.1 } else { 0 };
+            followed.last = (at_ms, ordinal + 1);
+            chunk.lines.push(KeptLineV1 { at_ms, ordinal, stderr, text });
+        }
+        (followed.after, followed.idle, read) = (Some(part.end), 0, read + bytes(&chunk));
+        let mut outbox = logs.outbox();
+        outbox.bytes += bytes(&chunk);
+        outbox.chunks.push_back((followed.tenant.clone(), chunk));
+    }
+}
+
+/// The voters that are alive, in an order of the tenant's own, so that tenants spread over them.
+fn keepers(context: &Context, tenant: &Name) -> Vec<NodeId> {
+    let (cluster, alive) = (&context.cluster, context.cluster.membership.active());
+    let mut voters = cluster.ledger.status().voters;
+    voters.retain(|voter| *voter == cluster.me || alive.contains_key(voter));
+    voters.sort_by_cached_key(|voter| Digest::of(&[&voter.0, tenant.as_str().as_bytes()].concat()));
+    voters
+}
+
+/// Gives lines to their keepers. Returns whether any has them.
+async fn deliver(context: &Context, mut ask: KeepLogsV1) -> bool {
+    let mut copies = 0;
+    for voter in keepers(context, &ask.tenant) {
+        ask.chunks.iter_mut().for_each(|chunk| chunk.forwards = copies == 0);
+        copies += usize::from(match voter == context.cluster.me {
+            true => keep(context, None, ask.clone()).await.is_ok(),
+            false => context.cluster.call(voter, KEEP_LOGS, wire::encode(&ask), CALL_TIMEOUT).await.is_ok(),
+        });
+        if copies == COPIES {
+            break;
+        }
+    }
+    copies > 0
+}
+
+/// Empties the outbox, as far as voters take it. Chunks leave it after they were taken.
+async fn send(context: &Context) {
+    let logs = &context.hosting.logs;
+    let _sending = logs.sending.lock().await;
+    loop {
+        let ask = {
+            let (outbox, mut sum) = (logs.outbox(), 0);
+            let Some((tenant, _)) = outbox.chunks.front() else { return };
+            let fits = |(of, chunk): &&(Name, LogChunkV1)| {
+                let has_room = sum < REQUEST_BYTES;
+                sum += bytes(chunk);
+                of == tenant && has_room
+            };
+            let chunks = outbox.chunks.iter().take_while(fits).map(|(_, chunk)| chunk.clone());
+            KeepLogsV1 { tenant: tenant.clone(), chunks: chunks.collect() }
+        };
+        let count = ask.chunks.len();
+        if !deliver(context, ask).await {
+            return;
+        }
+        let outbox = &mut *logs.outbox();
+        for (_, chunk) in outbox.chunks.drain(..count) {
+            outbox.bytes -= bytes(&chunk);
+            outbox.sent.extend(chunk.lines.last().map(|line| (chunk.machine.to_string(), (line.at_ms, 0))));
+        }
+    }
+}
+
+/// Saves the last lines of a machine whose disk is about to go.
+pub(crate) async fn last_words(context: &Context, machine: MachineId) {
+    let logs = &context.hosting.logs;
+    let saving = async {
+        if logs.store.get().is_some() {
+            collect(context, machine, true).await;
+        }
+        // Voters take a worker's lines only while the machine is its own.
+        if context.cluster.role == Role::Worker
+            && logs.outbox().chunks.iter().any(|(_, chunk)| chunk.machine == machine)
+        {
+            send(context).await;
+        }
+    };
+    let _ = timeout(LAST_WORDS, saving).await;
+}
+
+/// Sends lines until the node stops.
+pub async fn run(context: Arc<Context>) {
+    let logs = &context.hosting.logs;
+    let Some(store) = logs.store.get().cloned() else { return };
+    let (mut noted, mut turn) = (store.noted(NOTE), 0_usize);
+    logs.outbox().sent = noted.clone();
+    while pause(&context.cluster, ROUND).await {
+        let Ok(listed) = context.hosting.runtime.list().await else { continue };
+        let mut machines: Vec<MachineId> = listed.iter().map(|machine| machine.id).collect();
+        // Each machine is the first in turn, so that loud ones do not keep the others out.
+        turn = (turn + 1) % machines.len().max(1);
+        machines.rotate_left(turn);
+        for machine in &machines {
+            collect(&context, *machine, false).await;
+        }
+        send(&context).await;
+        let here: BTreeSet<MachineId> = machines.into_iter().collect();
+        logs.followed.lock().await.retain(|machine, _| here.contains(machine));
+        logs.outbox().sent.retain(|machine, _| machine.parse().is_ok_and(|machine| here.contains(&machine)));
+        let (sent, store) = (logs.outbox().sent.clone(), store.clone());
+        if sent != noted {
+            noted = sent.clone();
+            let _ = blocking(move || store.note(NOTE, &sent)).await;
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! What a node remembers of logs on their way.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use fabric::ids::MachineId;
+use fabric::model::Name;
+use fabric::shares::Shares;
+use smartnode_runtime::log::Position;
+use smartnode_storage::logs::{LogChunkV1, LogStore};
+
+/// Searches that run at once on a node; a tenant with those below it has one.
+const SEARCHES_MAX: usize = 4;
+
+/// How far the log of a machine has been read.
+#[derive(Debug)]
+pub struct Followed {
+    pub tenant: Name,
+    /// Its chunks, without lines.
+    pub head: LogChunkV1,
+    pub after: Option<Position>,
+    /// The time of the last line, and how many lines had it.
+    pub last: (u64, u32),
+    /// Rounds without a new line.
+    pub idle: u32,
+}
+
+/// Lines that no voter has yet.
+#[derive(Debug, Default)]
+pub struct Outbox {
+    pub chunks: VecDeque<(Name, LogChunkV1)>,
+    pub bytes: usize,
+    /// The time of each machine's last line that a voter has.
+    pub sent: BTreeMap<String, (u64, u64)>,
+}
+
+/// The logs of a node.
+#[derive(Debug)]
+pub struct Logs {
+    /// Set at the start, unless the host is simulated.
+    pub store: OnceLock<Arc<LogStore>>,
+    pub(super) followed: tokio::sync::Mutex<BTreeMap<MachineId, Followed>>,
+    outbox: Mutex<Outbox>,
+    /// Held while chunks are sent.
+    pub(super) sending: tokio::sync::Mutex<()>,
+    pub(super) searches: Arc<Shares<Option<Name>>>,
+}
+
+impl Default for Logs {
+    fn default() -> Self {
+        let (store, followed, outbox, sending) = Default::default();
+        Logs { store, followed, outbox, sending, searches: Shares::new(SEARCHES_MAX, 1) }
+    }
+}
+
+impl Logs {
+    pub(super) fn outbox(&self) -> MutexGuard<'_, Outbox> {
+        self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,35 @@
+//! Encrypts the secrets of policies, such as the address of a sink, and the passes of front doors.
+
+use fabric::rpc::Refusal;
+use fabric::seams::Entropy;
+use raft_store::state::State;
+use smartnode_storage::vault::seal;
+
+use super::keys::derived;
+
+/// Context of the key derivation: part of the ledger's format.
+const CONTEXT: &str = "smartnode secrets of policies v1";
+
+/// Encrypts a text for a purpose.
+///
+/// # Errors
+/// When this node has no key of the CA.
+pub fn close(state: &State, about: &str, content: Vec<u8>, entropy: &dyn Entropy) -> Result<Vec<u8>, Refusal> {
+    let key = derived(state, CONTEXT, &[]).into_iter().next().ok_or_else(no_key)?;
+    Ok(seal::seal(&key, about, content, entropy))
+}
+
+/// Decrypts it; none if it was made for another purpose, or changed.
+///
+/// # Errors
+/// When this node has no key of the CA.
+pub fn open(state: &State, about: &str, sealed: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
+    let keys = derived(state, CONTEXT, &[]);
+    keys.first().ok_or_else(no_key)?;
+    Ok(keys.iter().find_map(|key| seal::open(key, about, sealed.to_vec())))
+}
+
+fn no_key() -> Refusal {
+    Refusal::new("not-ready", "this node does not have the key with which the ledger keeps secrets")
+        .hint("send the request to a voter: smartnode status names them")
+}

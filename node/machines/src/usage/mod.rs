@@ -1,0 +1,240 @@
+//! Adds samples up to records of an hour, and keeps the closed ones until the ledger has them. Pure.
+//!
+//! Durations come from a steady clock, and the wall clock only chooses the hour, so a clock that jumps loses and doubles nothing.
+//! Closed records form numbered batches. A batch is on the disk before it is sent, and the ledger counts each number once.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use fabric::ids::MachineId;
+use fabric::model::{Amounts, Billed, HOUR_MS, Meter, Name, UsageRecord, UsageRecordV1, add_amounts};
+use fabric::{records, wire};
+use raft_store::state::USAGE_BATCH_MAX;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_runtime::Meters;
+
+/// Its file in the data directory.
+pub const FILE: &str = "usage";
+/// Closed records that wait for the ledger. Beyond, no hour is closed: later usage counts for the hour that is open.
+const CLOSED_MAX: usize = 20_000;
+/// Open records. Further things are not counted in this hour.
+const OPEN_MAX: usize = 40_000;
+/// A clock that goes back by less than this leaves the hour open, so that no id comes twice.
+const BACK_HOURS_MAX: u64 = 24;
+/// Longest pause of the daemon that counts for machines that ran through it.
+const GAP_MS_MAX: u64 = 7 * 24 * HOUR_MS;
+/// A run that began so long before the last sample may have been missed by it.
+const STARTING_MS: u64 = 10_000;
+
+/// Something that a record is about.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Billable {
+    /// See [`UsageRecordV1::source`].
+    pub source: String,
+    /// Who pays.
+    pub tenant: Name,
+    /// The kind of its line in the bill.
+    pub kind: Billed,
+    /// The name of that line.
+    pub name: String,
+}
+
+/// A machine that is up.
+#[derive(Debug, Clone)]
+pub struct Running {
+    /// The machine.
+    pub id: MachineId,
+    /// Its record.
+    pub billable: Billable,
+    /// Its guarantees: thousandths of a core, and bytes.
+    pub reserved: (u32, u64),
+    /// A frozen machine is not charged for its time.
+    pub is_frozen: bool,
+    /// The start of its run, by the host's clock.
+    pub started_ms: u64,
+    /// Its counters.
+    pub meters: Meters,
+}
+
+/// What a node sees at one moment.
+#[derive(Debug, Clone, Default)]
+pub struct Sample {
+    /// The cluster's time.
+    pub now_ms: u64,
+    /// The host's.
+    pub wall_ms: u64,
+    /// Since the last sample, by a steady clock; none for the first one of a daemon.
+    pub elapsed_ms: Option<u64>,
+    /// The machines that are up.
+    pub running: Vec<Running>,
+    /// What else was counted since the last sample.
+    pub others: Vec<(Billable, Amounts)>,
+}
+
+/// The first frame of the file.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct MeterHeadV1 {
+    hour: u64,
+    wall_ms: u64,
+    last_batch: u64,
+    /// The start, the CPU time and the traffic of each machine at the last sample.
+    counters: BTreeMap<[u8; 16], [u64; 3]>,
+}
+
+/// Records with the number of their batch. Open ones have 0 in the file.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct UsageBatchV1(pub u64, pub Vec<UsageRecordV1>);
+
+records!(MeterHeadV1 = (585, 1), UsageBatchV1 = (586, 1));
+
+/// What a node has counted and the ledger has not got.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UsageMeter {
+    head: MeterHeadV1,
+    open: BTreeMap<String, UsageRecord>,
+    /// Oldest first.
+    pub closed: VecDeque<UsageBatchV1>,
+}
+
+/// Bytes that were held for a time, in the unit of meters.
+pub fn held(bytes: u64, ms: u64) -> u64 {
+    u64::try_from((u128::from(bytes) * u128::from(ms)) >> 20).unwrap_or(u64::MAX)
+}
+
+/// What a machine has used since the counters `before`.
+fn used(machine: &Running, before: Option<&[u64; 3]>, wall_ms: u64, elapsed_ms: u64) -> Amounts {
+    let (Meters { cpu_micros, memory_bytes, network_bytes, .. }, age_ms) =
+        (machine.meters, wall_ms.saturating_sub(machine.started_ms));
+    let is_same_run = before.is_some_and(|before| before[0] == machine.started_ms);
+    let grown = |now: u64, at: usize| match before {
+        Some(before) if now >= before[at] => now - before[at],
+        // Its first process had ended at this sample, so the counter could not be read.
+        Some(_) if is_same_run => 0,
+        // It ran before this node counted, as after an upgrade.
+        None if age_ms > elapsed_ms + STARTING_MS => 0,
+        _ => now,
+    };
+    let ms = match (machine.is_frozen, is_same_run) {
+        (true, _) => 0,
+        (_, true) => elapsed_ms,
+        _ => elapsed_ms.min(age_ms),
+    };
+    let mut amounts = Amounts::default();
+    for (meter, amount) in [
+        (Meter::Machine, ms),
+        (Meter::CpuReserved, u64::from(machine.reserved.0) * ms),
+        (Meter::CpuUsed, grown(cpu_micros, 1)),
+        (Meter::MemoryReserved, held(machine.reserved.1, ms)),
+        (Meter::MemoryUsed, held(memory_bytes, ms)),
+        (Meter::Traffic, grown(network_bytes, 2)),
+    ] {
+        amounts[meter as usize] = amount;
+    }
+    amounts
+}
+
+impl UsageMeter {
+    /// Counts a sample. Closes all records if the hour is over, and otherwise those for which `has_left` is true. Returns whether
+    /// it has closed any.
+    pub fn count(&mut self, sample: Sample, has_left: impl Fn(&UsageRecord) -> bool) -> bool {
+        let Sample { now_ms, wall_ms, elapsed_ms, running, others } = sample;
+        let hour = now_ms / HOUR_MS;
+        let gap_ms = if self.head.wall_ms == 0 {
+            STARTING_MS
+        } else {
+            wall_ms.saturating_sub(self.head.wall_ms).min(GAP_MS_MAX)
+        };
+        let is_over = hour > self.head.hour || hour + BACK_HOURS_MAX < self.head.hour;
+        let has_room = self.closed.iter().map(|batch| batch.1.len()).sum::<usize>() < CLOSED_MAX;
+        // What a new daemon finds does not belong to an hour that has long been over.
+        let mut has_closed = false;
+        if is_over && has_room && (elapsed_ms.is_none() || self.head.hour == 0) {
+            has_closed = self.close(now_ms, |_| true);
+            self.head.hour = hour;
+        }
+        let before = std::mem::take(&mut self.head.counters);
+        for machine in running {
+            let last = before.get(&machine.id.0);
+            let amounts = used(&machine, last, wall_ms, elapsed_ms.unwrap_or(gap_ms));
+            let floor = last.filter(|last| last[0] == machine.started_ms).copied().unwrap_or_default();
+            let Meters { cpu_micros, network_bytes, .. } = machine.meters;
+            self.head
+                .counters
+                .insert(machine.id.0, [machine.started_ms, cpu_micros.max(floor[1]), network_bytes.max(floor[2])]);
+            self.add(machine.billable, &amounts, now_ms);
+        }
+        others.into_iter().for_each(|(billable, amounts)| self.add(billable, &amounts, now_ms));
+        self.head.wall_ms = wall_ms;
+        if has_room {
+            let is_over = is_over && self.head.hour != hour;
+            has_closed |= self.close(now_ms, |record| is_over || has_left(record));
+            self.head.hour = if is_over { hour } else { self.head.hour };
+        }
+        has_closed
+    }
+
+    fn add(&mut self, Billable { source, tenant, kind, name }: Billable, amounts: &Amounts, since_ms: u64) {
+        if let Some(record) = self.open.get_mut(&source) {
+            add_amounts(&mut record.amounts, amounts);
+        } else if self.open.len() < OPEN_MAX && *amounts != Amounts::default() {
+            self.open.insert(
+                source.clone(),
+                UsageRecord { source, hour: self.head.hour, since_ms, tenant, kind, name, amounts: *amounts },
+            );
+        }
+    }
+
+    fn close(&mut self, now_ms: u64, is_done: impl Fn(&UsageRecord) -> bool) -> bool {
+        let done: Vec<UsageRecord> =
+            self.open.extract_if(.., |_, record| is_done(record)).map(|(_, record)| record).collect();
+        for records in done.chunks(USAGE_BATCH_MAX) {
+            // The time makes the numbers rise even if this file is lost.
+            self.head.last_batch = now_ms.max(self.head.last_batch + 1);
+            self.closed.push_back(UsageBatchV1(self.head.last_batch, records.to_vec()));
+        }
+        !done.is_empty()
+    }
+
+    /// Whether there is nothing to keep.
+    pub fn is_idle(&self) -> bool {
+        self.open.is_empty() && self.closed.is_empty()
+    }
+
+    /// All that the ledger may lack. Open records have the least number that their batch can get, so that a reader leaves them
+    /// out if the ledger has that batch by then.
+    pub fn unsent(&self) -> impl Iterator<Item = UsageBatchV1> + '_ {
+        self.closed
+            .iter()
+            .cloned()
+            .chain([UsageBatchV1(self.head.last_batch + 1, self.open.values().cloned().collect())])
+    }
+
+    /// The content of its file.
+    pub fn encode(&self) -> Vec<u8> {
+        let open: Vec<UsageRecord> = self.open.values().cloned().collect();
+        let open = open.chunks(USAGE_BATCH_MAX).flat_map(|records| wire::encode(&UsageBatchV1(0, records.to_vec())));
+        wire::encode(&self.head).into_iter().chain(open).chain(self.closed.iter().flat_map(wire::encode)).collect()
+    }
+
+    /// Reads its file; none if that is damaged.
+    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let mut frames = Vec::new();
+        while !bytes.is_empty() {
+            let (frame, rest) = bytes.split_at_checked(wire::frame_bytes(bytes.first_chunk()?).ok()?)?;
+            frames.push(frame);
+            bytes = rest;
+        }
+        let mut meter = UsageMeter { head: wire::decode(frames.first()?).ok()?, ..UsageMeter::default() };
+        for frame in &frames[1..] {
+            match wire::decode(frame).ok()? {
+                UsageBatchV1(0, open) => {
+                    meter.open.extend(open.into_iter().map(|record| (record.source.clone(), record)))
+                }
+                closed => meter.closed.push_back(closed),
+            }
+        }
+        Some(meter)
+    }
+}

@@ -1,0 +1,151 @@
+use fabric::ids::NodeId;
+use fabric::model::{NodeRecord, Quota, Role, TenantRecord, month_of};
+use raft_store::command::{Actor, Command, Envelope, PolicyAsk};
+use raft_store::state::{CaRecord, EntryContext, State};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+
+/// 2026-12-01, midnight.
+const DECEMBER_MS: u64 = 1_796_083_200_000;
+
+/// A machine with its own count of all that it has used.
+#[derive(Clone)]
+struct Machine {
+    node: usize,
+    running: Running,
+    own: Amounts,
+}
+
+fn machine(number: u32, started_ms: u64) -> Machine {
+    let mut id = MachineId::default();
+    id.0[..4].copy_from_slice(&number.to_be_bytes());
+    let billable = Billable {
+        source: format!("{id}-0"),
+        tenant: "acme".parse().unwrap(),
+        kind: Billed::Machine,
+        name: format!("m{number}"),
+    };
+    let meters = Meters { memory_bytes: 3 << 20, ..Meters::default() };
+    let running = Running { id, billable, reserved: (250, 64 << 20), is_frozen: false, started_ms, meters };
+    Machine { node: number as usize % 5, running, own: Amounts::default() }
+}
+
+impl Machine {
+    fn run(&mut self, ms: u64, cpu_micros: u64) {
+        self.running.meters.cpu_micros += cpu_micros;
+        self.running.meters.network_bytes += 1_500;
+        add_amounts(&mut self.own, &[ms, 250 * ms, cpu_micros, 64 * ms, 3 * ms, 0, 0, 1_500, 0]);
+    }
+
+    fn sample(&self, now_ms: u64, elapsed_ms: Option<u64>) -> Sample {
+        Sample { now_ms, wall_ms: now_ms, elapsed_ms, running: vec![self.running.clone()], others: Vec::new() }
+    }
+}
+
+fn ledger() -> State {
+    let mut state = State::default();
+    state.cas.insert(Default::default(), CaRecord { cert_der: vec![], key_pkcs8: None, added_ms: 0, revision: 1 });
+    state.settings.feature_level = 4;
+    let name: Name = "acme".parse().unwrap();
+    state
+        .tenants
+        .insert(name.clone(), TenantRecord { name, parent: None, quota: Quota::default(), created_ms: 0, revision: 1 });
+    for number in 0..5 {
+        let (key, name) = ([number; 32], format!("n{number}").parse().unwrap());
+        state.nodes.insert(NodeId(key), NodeRecord::new((NodeId(key), key), name, Role::Worker));
+    }
+    state
+}
+
+fn send(state: &mut State, node: usize, UsageBatchV1(batch, records): UsageBatchV1, at_ms: u64) {
+    let (actor, command) =
+        (Actor::fabric(NodeId([node as u8; 32])), Command::Policy(Box::new(PolicyAsk::Usage { batch, records })));
+    let entry = EntryContext { index: state.settings.index + 1, term: 1, at_ms };
+    state.apply(entry, &Envelope { actor, idempotency: None, at_ms, command }).unwrap();
+}
+
+/// Nodes are cut off for hours, lose answers of the ledger, and restart from their files; machines are taken over.
+#[test]
+fn a_month_of_a_thousand_machines_is_what_they_have_counted_themselves() {
+    const STEP_MS: u64 = 4 * HOUR_MS;
+    let (mut rng, mut state) = (StdRng::seed_from_u64(44), ledger());
+    let mut machines: Vec<Machine> = (0..1_000).map(|number| machine(number, DECEMBER_MS)).collect();
+    let (mut meters, mut ids, mut repeats) = (vec![UsageMeter::default(); 5], BTreeMap::new(), 0);
+    let steps = 31 * 24 * HOUR_MS / STEP_MS;
+    for step in 0..=steps {
+        let now_ms = DECEMBER_MS + step * STEP_MS;
+        machines.iter_mut().filter(|_| step > 0).for_each(|it| it.run(STEP_MS, rng.random_range(0..1_000_000_000)));
+        for (node, meter) in meters.iter_mut().enumerate() {
+            let restarts = step == 0 || (step < steps && rng.random_bool(0.05));
+            if restarts {
+                *meter = UsageMeter::decode(&meter.encode()).unwrap();
+            }
+            let running = machines.iter().filter(|it| it.node == node).map(|it| it.running.clone()).collect();
+            let sample = Sample {
+                now_ms,
+                wall_ms: now_ms,
+                elapsed_ms: (!restarts).then_some(STEP_MS),
+                running,
+                others: Vec::new(),
+            };
+            meter.count(sample, |_| false);
+            while let Some(batch) =
+                meter.closed.front().filter(|_| step == steps || !(step / 8 + node as u64).is_multiple_of(3))
+            {
+                batch
+                    .1
+                    .iter()
+                    .for_each(|record| assert!(ids.insert(record.id(), batch.0).is_none_or(|first| first == batch.0)));
+                send(&mut state, node, batch.clone(), now_ms);
+                if rng.random_bool(0.1) { repeats += 1 } else { drop(meter.closed.pop_front()) }
+            }
+        }
+        for taken in machines.iter_mut().filter(|_| rng.random_bool(0.02)) {
+            (taken.node, taken.running.started_ms) = ((taken.node + 1) % 5, now_ms);
+            taken.running.billable.source = format!("{}-{}", taken.running.id, step + 1);
+            taken.running.meters = Meters { memory_bytes: 3 << 20, ..Meters::default() };
+        }
+    }
+    let billed: BTreeMap<String, Amounts> =
+        state.metering.month(202_612).map(|(key, sum)| (key.name.clone(), *sum)).collect();
+    assert!(repeats > 10 && billed.len() == 1_000 && state.metering.lines.len() == 1_000 && state.audit.is_empty());
+    machines
+        .iter()
+        .for_each(|it| assert_eq!(billed[&it.running.billable.name], it.own, "{}", it.running.billable.name));
+}
+
+#[test]
+fn a_clock_that_jumps_over_midnight_loses_and_doubles_nothing() {
+    let midnight_ms = DECEMBER_MS + 31 * 24 * HOUR_MS;
+    let (mut meter, mut machine) = (UsageMeter::default(), machine(1, midnight_ms - 60_000));
+    meter.count(machine.sample(midnight_ms - 60_000, None), |_| false);
+    for now_ms in [
+        midnight_ms - 50_000,
+        midnight_ms + 2 * HOUR_MS,
+        midnight_ms - 30_000,
+        midnight_ms + 10_000,
+        midnight_ms + 3 * HOUR_MS,
+    ] {
+        machine.run(10_000, 77);
+        meter.count(machine.sample(now_ms, Some(10_000)), |_| false);
+    }
+    let (records, mut sum) = (meter.unsent().flat_map(|batch| batch.1).collect::<Vec<_>>(), Amounts::default());
+    records.iter().for_each(|record| add_amounts(&mut sum, &record.amounts));
+    assert_eq!(
+        (sum, records.iter().map(|it| month_of(it.hour * HOUR_MS)).collect()),
+        (machine.own, vec![202_612, 202_701])
+    );
+}
+
+#[test]
+fn what_ran_before_the_meter_or_was_frozen_is_not_charged() {
+    let (mut meter, mut machine) = (UsageMeter::default(), machine(1, DECEMBER_MS - 90 * 24 * HOUR_MS));
+    machine.run(90 * 24 * HOUR_MS, 1 << 40);
+    meter.count(machine.sample(DECEMBER_MS, None), |_| false);
+    machine.running.is_frozen = true;
+    assert!(meter.count(machine.sample(DECEMBER_MS + 10_000, Some(10_000)), |_| true), "it has left the node");
+    assert_eq!(meter.closed[0].1[0].amounts[..3], [10_000, 2_500_000, 0]);
+    assert_eq!(UsageMeter::decode(&meter.encode()[..100]), None);
+}

@@ -1,0 +1,161 @@
+//! Addresses of sinks, and the formats that they imply. Pure.
+
+use lettre::message::Mailbox;
+use percent_encoding::percent_decode_str;
+use url::Url;
+
+/// Longest address.
+const BYTES_MAX: usize = 2_048;
+/// Most recipients of a mail.
+const RECIPIENTS_MAX: usize = 10;
+/// Longest name in AMQP.
+const SHORT_BYTES_MAX: usize = 255;
+
+/// The form in which a sink gets messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    /// One CloudEvent in each request, signed as a Standard Webhook.
+    CloudEvents,
+    /// An incoming webhook of Slack, or of Mattermost.
+    Slack,
+    /// A webhook of Discord.
+    Discord,
+    /// A topic of ntfy.
+    Ntfy,
+    /// Log records of OpenTelemetry, as JSON.
+    Otlp,
+    /// Mail by SMTP.
+    Mail,
+    /// RFC 5424.
+    Syslog,
+    /// CloudEvents at an exchange of AMQP 0-9-1.
+    Amqp,
+}
+
+impl Format {
+    const OF_HTTP: [Format; 5] = [Format::CloudEvents, Format::Slack, Format::Discord, Format::Ntfy, Format::Otlp];
+
+    /// Its name.
+    pub fn word(self) -> &'static str {
+        match self {
+            Format::CloudEvents => "cloudevents",
+            Format::Slack => "slack",
+            Format::Discord => "discord",
+            Format::Ntfy => "ntfy",
+            Format::Otlp => "otlp",
+            Format::Mail => "mail",
+            Format::Syslog => "syslog",
+            Format::Amqp => "amqp",
+        }
+    }
+
+    /// Whether people read it: each request or mail then interrupts somebody.
+    pub fn is_for_people(self) -> bool {
+        matches!(self, Format::Slack | Format::Discord | Format::Ntfy | Format::Mail)
+    }
+}
+
+/// The address of a sink. It may hold secrets, and so has no `Debug`.
+#[derive(Clone)]
+pub struct Address {
+    pub(crate) url: Url,
+    /// The form of its messages.
+    pub format: Format,
+    pub(crate) port: u16,
+}
+
+fn decoded(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
+}
+
+impl Address {
+    /// Reads an address. Without a format, well-known hosts and paths get their own.
+    ///
+    /// # Errors
+    /// The rule that it breaks, which does not repeat it.
+    pub fn parse(text: &str, format: Option<&str>) -> Result<Self, String> {
+        const FORMS: &str = "an address that begins with https://, http://, smtp://, smtps://, syslog://, syslog+tls://, \
+                             syslog+udp://, amqp:// or amqps://";
+        if text.len() > BYTES_MAX {
+            return Err(format!("at most {BYTES_MAX} bytes"));
+        }
+        let url = Url::parse(text.trim())
+            .ok()
+            .filter(|url| url.host_str().is_some_and(|host| !host.is_empty()))
+            .ok_or(FORMS)?;
+        let (implied, port) = match (url.scheme(), url.host_str().unwrap_or_default()) {
+            ("https", "hooks.slack.com") => (Format::Slack, 443),
+            ("https", "discord.com" | "discordapp.com") => (Format::Discord, 443),
+            ("https", "ntfy.sh") => (Format::Ntfy, 443),
+            (scheme @ ("http" | "https"), _) => {
+                let format = if url.path().ends_with("/v1/logs") { Format::Otlp } else { Format::CloudEvents };
+                (format, if scheme == "http" { 80 } else { 443 })
+            }
+            ("smtp", _) => (Format::Mail, if url.username().is_empty() { 25 } else { 587 }),
+            ("smtps", _) => (Format::Mail, 465),
+            ("syslog" | "syslog+udp", _) => (Format::Syslog, 514),
+            ("syslog+tls", _) => (Format::Syslog, 6514),
+            ("amqp", _) => (Format::Amqp, 5672),
+            ("amqps", _) => (Format::Amqp, 5671),
+            _ => return Err(FORMS.to_owned()),
+        };
+        let possible = if Format::OF_HTTP.contains(&implied) { &Format::OF_HTTP[..] } else { &[implied][..] };
+        let format = format.map_or(Some(implied), |word| possible.iter().copied().find(|format| format.word() == word));
+        let words = || possible.iter().map(|format| format.word()).collect::<Vec<_>>().join(", ");
+        let format = format.ok_or_else(|| format!("its format is one of: {}", words()))?;
+        let address = Address { port: url.port().unwrap_or(port), url, format };
+        match format {
+            Format::Mail => drop(address.mailboxes()?),
+            Format::Amqp if address.names().iter().any(|name| !(1..=SHORT_BYTES_MAX).contains(&name.len())) => {
+                return Err(format!("names of virtual hosts, exchanges and queues have 1 to {SHORT_BYTES_MAX} bytes"));
+            }
+            _ => {}
+        }
+        Ok(address)
+    }
+
+    /// Its host, an address of IPv6 without brackets.
+    pub fn host(&self) -> &str {
+        self.url.host_str().unwrap_or_default().trim_matches(['[', ']'])
+    }
+
+    /// The address without what may be secret: passwords, and the paths of webhooks.
+    pub fn shown(&self) -> String {
+        let port = self.url.port().map(|port| format!(":{port}")).unwrap_or_default();
+        let rest = match self.format {
+            Format::Mail => format!("?to={}", self.parameters("to").join(",")),
+            Format::Amqp => self.url.path().to_owned(),
+            _ if self.url.path().len() > 1 || self.url.query().is_some() => "/...".to_owned(),
+            _ => String::new(),
+        };
+        format!("{}://{}{port}{rest}", self.url.scheme(), self.url.host_str().unwrap_or_default())
+    }
+
+    /// User and password.
+    pub(crate) fn login(&self) -> Option<(String, String)> {
+        let user = Some(self.url.username()).filter(|user| !user.is_empty())?;
+        Some((decoded(user), decoded(self.url.password().unwrap_or_default())))
+    }
+
+    /// The values of a parameter. A `+` stays one, as in `anna+alarms@example.org`.
+    fn parameters(&self, key: &str) -> Vec<String> {
+        let pairs = self.url.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
+        pairs.filter(|(name, _)| *name == key).flat_map(|(_, values)| values.split(',')).map(decoded).collect()
+    }
+
+    /// The sender and the recipients of mail.
+    pub(crate) fn mailboxes(&self) -> Result<(Mailbox, Vec<Mailbox>), String> {
+        let read = |key| self.parameters(key).iter().map(|text| text.parse().ok()).collect::<Option<Vec<Mailbox>>>();
+        match (read("from").as_deref(), read("to")) {
+            (Some([from]), Some(to)) if (1..=RECIPIENTS_MAX).contains(&to.len()) => Ok((from.clone(), to)),
+            _ => Err(format!("mail needs a sender and 1 to {RECIPIENTS_MAX} recipients: ?from=ADDRESS&to=ADDRESS")),
+        }
+    }
+
+    /// The virtual host at a broker, the exchange, and the queue of commands.
+    pub(crate) fn names(&self) -> [String; 3] {
+        let host = Some(decoded(self.url.path().trim_start_matches('/'))).filter(|host| !host.is_empty());
+        let named = |key, usual: &str| self.parameters(key).pop().unwrap_or_else(|| usual.to_owned());
+        [host.unwrap_or_else(|| "/".to_owned()), named("exchange", "smartnode"), named("queue", "smartnode.commands")]
+    }
+}

@@ -1,0 +1,63 @@
+//! Finds the addresses of a sink, and judges them. Carriers connect to these addresses, and never look a name up again.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use rustls::{ClientConfig, RootCertStore};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
+
+use crate::target::Target;
+
+/// Time for a connection to one address.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Addresses of a name that are tried.
+const ADDRESSES_MAX: usize = 4;
+
+/// The addresses of the sink that may be asked.
+pub async fn addresses(target: &Target) -> Result<Vec<SocketAddr>, String> {
+    let host = target.address.host();
+    let allows = |host: &str| target.fence.as_ref().is_none_or(|allows| allows(host));
+    let mut found = Vec::new();
+    if allows(host) {
+        let all = lookup_host((host, target.address.port)).await.into_iter().flatten();
+        found.extend(all.filter(|address| allows(&address.ip().to_string())).take(ADDRESSES_MAX));
+    }
+    match target.fence {
+        _ if !found.is_empty() => Ok(found),
+        // The same words for a name that does not exist, so that nobody learns which names the operator has.
+        Some(_) => Err(format!("{host} has no address that is open to this tenant")),
+        None => Err(format!("{host} has no address")),
+    }
+}
+
+/// A connection to the sink.
+pub async fn connect(target: &Target) -> Result<TcpStream, String> {
+    let mut why = String::new();
+    for address in addresses(target).await? {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+            Ok(Ok(stream)) => return Ok(stream),
+            Ok(Err(error)) => why = error.kind().to_string(),
+            Err(_) => why = "no answer".to_owned(),
+        }
+    }
+    Err(format!("it cannot be reached: {why}"))
+}
+
+/// TLS with the authorities that this host trusted when it was first needed.
+pub fn tls() -> Arc<ClientConfig> {
+    static CONFIG: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = builder.with_safe_default_protocol_versions().expect("ring has ciphers for them");
+        Arc::new(builder.with_root_certificates(roots).with_no_client_auth())
+    });
+    CONFIG.clone()
+}
+
+/// The innermost cause of an error. The outer ones may quote an address with its secrets.
+pub fn cause(error: &(dyn std::error::Error + 'static)) -> String {
+    std::iter::successors(Some(error), |error| error.source()).last().map(ToString::to_string).unwrap_or_default()
+}

@@ -1,0 +1,183 @@
+use std::sync::{Arc, Mutex};
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+
+use super::*;
+use crate::address::Address;
+use crate::forms::Tone;
+use crate::target::Fence;
+
+const HOSTILE: &str = "<!channel> @everyone ``` \"]\r\nBcc: eve@example.org";
+
+fn message(number: u64) -> Message {
+    let (id, kind, subject, text) = (format!("1-{number}"), "unwell".into(), "db".into(), HOSTILE.into());
+    let tenant = Some("acme".into());
+    Message {
+        id,
+        at_ms: 1_000,
+        topic: "alarm",
+        kind,
+        tenant,
+        subject,
+        text,
+        tone: Tone::Bad,
+        data: json!({ "n": number }),
+    }
+}
+
+fn target(address: &str, fence: Option<Fence>) -> Target {
+    Target {
+        address: Address::parse(address, None).unwrap(),
+        secret: vec![7; 32],
+        cluster: "c1".into(),
+        now_ms: 5_000,
+        fence,
+    }
+}
+
+/// A server that gives each connection one of these answers. Returns its port, and what it has got.
+async fn server(answers: Vec<String>) -> (u16, Arc<Mutex<Vec<String>>>) {
+    let (listener, got) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::<Mutex<Vec<String>>>::default());
+    let (port, noted) = (listener.local_addr().unwrap().port(), got.clone());
+    tokio::spawn(async move {
+        for answer in answers {
+            let (mut stream, mut request) = (listener.accept().await.unwrap().0, Vec::new());
+            while !request.ends_with(b"}") && stream.read_buf(&mut request).await.unwrap() > 0 {}
+            noted.lock().unwrap().push(String::from_utf8(request).unwrap());
+            let _ = stream.write_all(answer.as_bytes()).await;
+        }
+    });
+    (port, got)
+}
+
+fn answer(status: &str, body: &str) -> String {
+    format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+}
+
+#[test]
+fn an_address_implies_its_format_and_shows_no_secret() {
+    for (text, format, shown) in [
+        ("https://hooks.slack.com/services/T/B/secret", "slack", "https://hooks.slack.com/..."),
+        ("https://ntfy.sh/secret", "ntfy", "https://ntfy.sh/..."),
+        ("http://u:secret@[fd00::1]:4318/v1/logs", "otlp", "http://[fd00::1]:4318/..."),
+        ("https://example.org/?key=secret\r\n", "cloudevents", "https://example.org/..."),
+        (
+            "smtp://u:secret@mail.example?from=a@b.example&to=c+d@e.example",
+            "mail",
+            "smtp://mail.example?to=c+d@e.example",
+        ),
+        ("amqps://u:secret@bus.example/lab", "amqp", "amqps://bus.example/lab"),
+        ("SYSLOG://logs.example", "syslog", "syslog://logs.example"),
+    ] {
+        let address = Address::parse(text, None).unwrap();
+        assert_eq!((address.format.word(), &address.shown()[..]), (format, shown));
+    }
+    let long = format!("amqp://bus?queue={}", "q".repeat(256));
+    for bad in ["example.org/secret", "file:///etc/secret", "smtp://mail.example?to=secret", "syslog://", &long] {
+        assert!(!Address::parse(bad, None).err().expect(bad).contains("secret"));
+    }
+    assert!(Address::parse("syslog://logs.example", Some("slack")).is_err());
+}
+
+#[test]
+fn texts_of_users_stay_text() {
+    let (text, _) = forms::chat(&[message(1)]);
+    assert!(!forms::slack(&text).contains('<') && !text.contains('\n'));
+    let discord: Value = serde_json::from_str(&forms::discord(&text)).unwrap();
+    assert_eq!(discord["content"].as_str().unwrap().matches("```").count(), 2);
+    assert!(!forms::mail(&[message(1)], "c1").0.contains(['\r', '\n']));
+    let line = Message { tenant: Some("a\"]".into()), ..message(1) }.syslog("c1");
+    assert!(line.starts_with(
+        r#"<27>1 1970-01-01T00:00:01.000Z c1 smartnode - unwell [smartnode@32473 id="1-1" tenant="a\"\]"] <!"#
+    ));
+    assert!(!line.contains('\n'));
+}
+
+#[test]
+fn a_chat_gets_many_lines_at_once_and_a_long_one_cut() {
+    let many: Vec<Message> = (0..100).map(message).collect();
+    let (text, count) = forms::chat(&many);
+    assert!((10..100).contains(&count) && text.lines().count() == count && text.len() <= 1_900);
+    let (text, count) = forms::chat(&[Message { text: "é".repeat(5_000), ..message(0) }, message(1)]);
+    assert!(count == 1 && text.len() <= 1_900);
+}
+
+#[tokio::test]
+async fn a_webhook_counts_what_was_confirmed_and_quotes_no_answer() {
+    let page = "<html>secret</html>".repeat(100_000);
+    let (port, got) =
+        server(vec![answer("200 OK", &page), answer("204 No Content", ""), answer("502 Bad Gateway", &page)]).await;
+    let messages: Vec<Message> = (1..=4).map(message).collect();
+    let told = HostPost.send(&target(&format!("http://127.0.0.1:{port}/hook"), None), &messages).await;
+    assert_eq!(told, (2, Some("it answers 502 Bad Gateway".into())));
+    let first = got.lock().unwrap()[0].clone();
+    let (head, body) = first.split_once("\r\n\r\n").unwrap();
+    assert!(head.contains(&format!("webhook-signature: {}", forms::signature(&[7; 32], "1-1", 5, body))), "{head}");
+    let event: Value = serde_json::from_str(body).unwrap();
+    assert_eq!([&event["id"], &event["type"], &event["tenant"]], ["1-1", "smartnode.alarm.unwell", "acme"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sink_that_never_answers_is_given_up() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    for address in
+        ["http://127.0.0.1:PORT", "smtp://127.0.0.1:PORT?from=a@b.example&to=a@b.example", "amqp://127.0.0.1:PORT"]
+    {
+        let (sent, why) =
+            HostPost.send(&target(&address.replace("PORT", &port.to_string()), None), &[message(1)]).await;
+        assert!(sent == 0 && why.is_some(), "{address}");
+    }
+}
+
+#[tokio::test]
+async fn a_fence_holds_behind_names_and_redirections() {
+    let (closed, reached) = server(vec![answer("200 OK", "")]).await;
+    let names_alone: Fence = Arc::new(|host| host.parse::<std::net::IpAddr>().is_err());
+    for scheme in ["http", "smtp", "syslog", "syslog+udp", "amqp"] {
+        let address = format!("{scheme}://localhost:{closed}/?from=a@b.example&to=a@b.example");
+        let (sent, why) = HostPost.send(&target(&address, Some(names_alone.clone())), &[message(1)]).await;
+        assert!(
+            sent == 0 && why.is_some_and(|why| why.contains("open to this tenant") || scheme == "amqp"),
+            "{scheme}"
+        );
+    }
+    let (open, _) = server(vec![answer(&format!("307 Go\r\nlocation: http://127.0.0.1:{closed}/"), "")]).await;
+    let (sent, why) =
+        HostPost.send(&target(&format!("http://127.0.0.1:{open}"), Some(Arc::new(|_| true))), &[message(1)]).await;
+    assert!(sent == 0 && why.unwrap().contains("no redirection"));
+    assert_eq!(reached.lock().unwrap().len(), 0);
+}
+
+#[test]
+fn an_id_token_counts_only_for_its_client_and_its_login() {
+    let good = json!({ "iss": "https://id", "aud": ["us", "them"], "azp": "us", "exp": 1_000, "nonce": "n", "sub": "7",
+        "email": "eve@example.org", "realm": { "roles": ["ops", 5] } });
+    let read = |claims: &Value| {
+        let token = format!("head.{}.signature", URL_SAFE_NO_PAD.encode(claims.to_string()));
+        oidc::claims(&token, ("https://id", "us"), Some("n"), 1_000_000)
+    };
+    let person = oidc::person(&read(&good).unwrap(), "realm.roles");
+    assert_eq!(
+        (&person.name[..], person.email, person.groups),
+        ("7", None, vec!["ops".to_owned()]),
+        "the address is not verified"
+    );
+    for (claim, wrong) in [
+        ("iss", json!("https://eve")),
+        ("aud", json!("them")),
+        ("azp", json!("them")),
+        ("exp", json!(600)),
+        ("nonce", json!("m")),
+        ("sub", json!("")),
+    ] {
+        let mut claims = good.clone();
+        claims[claim] = wrong;
+        assert!(read(&claims).is_err(), "{claim}");
+    }
+    assert!(read(&json!([1])).is_err() && oidc::safe_url("http://id.example").is_err());
+}

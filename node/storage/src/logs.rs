@@ -1,0 +1,388 @@
+//! Logs that a node keeps for tenants: a directory for each, with files that grow by whole frames and go oldest first.
+//!
+//! The files are not synced, since another node has the same lines. A daemon never adds to a file of an earlier one, so a torn
+//! frame is always the last of its file.
+#![expect(clippy::disallowed_methods, reason = "no decision depends on these files: simulated hosts have none")]
+
+use std::collections::BTreeMap;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use fabric::ids::MachineId;
+use fabric::model::Name;
+use fabric::{records, wire};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// Their directory, in the data directory.
+pub const DIRECTORY: &str = "logs";
+/// A file is closed at this size, or after [`FILE_MS`].
+const FILE_BYTES: u64 = 1 << 20;
+const FILE_MS: u64 = 3_600_000;
+/// The clocks of two nodes may differ by so much.
+const SKEW_MS: u64 = 60_000;
+/// A search ends after this time, and with so many bytes of lines.
+const SEARCH_MAX: (Duration, usize) = (Duration::from_secs(8), 2 << 20);
+
+/// A line of a machine.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct KeptLineV1 {
+    /// When it was printed, Unix milliseconds.
+    pub at_ms: u64,
+    /// How many lines its machine printed before it in that millisecond. With the time, this identifies it.
+    pub ordinal: u32,
+    /// From standard error.
+    pub stderr: bool,
+    /// The line.
+    pub text: String,
+}
+
+/// Lines of one machine.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct LogChunkV1 {
+    /// The machine.
+    pub machine: MachineId,
+    /// Its name.
+    pub name: Name,
+    /// Its service.
+    pub service: Option<Name>,
+    /// The node that has this chunk sends it to sinks.
+    pub forwards: bool,
+    /// The lines.
+    pub lines: Vec<KeptLineV1>,
+}
+
+/// Which lines are wanted.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct LogQueryV1 {
+    /// The directory of the tenant.
+    pub owner: String,
+    /// They contain it, in any case.
+    pub text: String,
+    /// Of this machine or service.
+    pub name: Option<Name>,
+    /// From the first time on, and before the second.
+    pub span_ms: (u64, u64),
+    /// So many of the newest.
+    pub limit: u32,
+}
+
+/// The lines that were found, in the order of time.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct FoundV1 {
+    /// Each with the id and the name of its machine.
+    pub lines: Vec<(MachineId, Name, KeptLineV1)>,
+    /// There may be further ones before this time.
+    pub more_before_ms: Option<u64>,
+}
+
+records!(LogChunkV1 = (581, 1), LogQueryV1 = (582, 1), FoundV1 = (583, 1));
+
+/// The newest lines of those that it is given, each once.
+#[derive(Debug, Default)]
+pub struct Newest {
+    lines: BTreeMap<(u64, MachineId, u32), (Name, KeptLineV1)>,
+    bytes: usize,
+    /// Lines before this time may have been left out.
+    pub more_before_ms: Option<u64>,
+}
+
+impl Newest {
+    /// Adds a line, and keeps at most `limit`.
+    pub fn add(&mut self, (machine, name, line): (MachineId, Name, KeptLineV1), limit: u32) {
+        let bytes = line.text.len();
+        if self.lines.insert((line.at_ms, machine, line.ordinal), (name, line)).is_none() {
+            self.bytes += bytes;
+        }
+        while self.lines.len() > limit as usize || self.bytes > SEARCH_MAX.1 {
+            let Some((_, (_, oldest))) = self.lines.pop_first() else { return };
+            self.bytes = self.bytes.saturating_sub(oldest.text.len());
+            self.more_before_ms = self.more_before_ms.max(Some(oldest.at_ms.saturating_add(1)));
+        }
+    }
+
+    /// The lines.
+    pub fn found(self) -> FoundV1 {
+        let lines = self.lines.into_iter().map(|((_, machine, _), (name, line))| (machine, name, line));
+        FoundV1 { lines: lines.collect(), more_before_ms: self.more_before_ms }
+    }
+}
+
+/// A place in the logs of a tenant: a file, and the bytes before it.
+pub type Place = (u64, u64);
+
+/// What stays of a tenant's logs.
+#[derive(Debug, Clone)]
+pub struct Retention {
+    /// So many bytes.
+    pub bytes: u64,
+    /// From this time on.
+    pub oldest_ms: u64,
+    /// The tenant at the top of its tree, whose share of the disk it uses.
+    pub top: Option<Name>,
+}
+
+/// A file of a tenant.
+#[derive(Debug, Clone, Copy)]
+struct Segment {
+    number: u64,
+    bytes: u64,
+    changed_ms: u64,
+}
+
+/// The logs of all tenants. Its methods block.
+#[derive(Debug)]
+pub struct LogStore {
+    root: PathBuf,
+    /// The file that grows, by directory.
+    open: Mutex<BTreeMap<String, Place>>,
+    /// The size and the earliest line of files that were searched, so that a search for earlier lines does not read them again.
+    oldest: Mutex<BTreeMap<(String, u64), (u64, u64)>>,
+}
+
+/// The directory of a tenant. A later tenant of that name gets another one.
+pub fn owner(tenant: &Name, created_ms: u64) -> String {
+    format!("{tenant}.{created_ms}")
+}
+
+/// The tenant and the time in the name of such a directory.
+pub fn tenant_of(owner: &str) -> Option<(Name, u64)> {
+    owner.split_once('.').and_then(|(tenant, created)| Some((tenant.parse().ok()?, created.parse().ok()?)))
+}
+
+impl LogStore {
+    /// In a data directory.
+    pub fn new(data: &std::path::Path) -> Self {
+        LogStore { root: data.join(DIRECTORY), open: Mutex::default(), oldest: Mutex::default() }
+    }
+
+    fn oldest(&self) -> std::sync::MutexGuard<'_, BTreeMap<(String, u64), (u64, u64)>> {
+        self.oldest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn names(&self, below: &str) -> impl Iterator<Item = (String, fs::DirEntry)> {
+        let entries = fs::read_dir(self.root.join(below)).into_iter().flatten().flatten();
+        entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry)))
+    }
+
+    /// The directories of tenants.
+    pub fn owners(&self) -> Vec<String> {
+        self.names("").map(|(name, _)| name).filter(|name| tenant_of(name).is_some()).collect()
+    }
+
+    fn segments(&self, owner: &str) -> Vec<Segment> {
+        let segment = |(name, entry): (String, fs::DirEntry)| {
+            let meta = entry.metadata().ok()?;
+            Some(Segment {
+                number: name.parse().ok()?,
+                bytes: meta.len(),
+                changed_ms: (meta.mtime().max(0) as u64 + 1) * 1_000,
+            })
+        };
+        let mut all: Vec<Segment> =
+            tenant_of(owner).iter().flat_map(|_| self.names(owner)).filter_map(segment).collect();
+        all.sort_unstable_by_key(|segment| segment.number);
+        all
+    }
+
+    fn path(&self, owner: &str, number: u64) -> PathBuf {
+        self.root.join(owner).join(number.to_string())
+    }
+
+    /// Adds chunks to the logs of a tenant.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn add(&self, owner: &str, chunks: &[LogChunkV1], now_ms: u64) -> io::Result<()> {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let grows = |(number, bytes): &Place| {
+            *bytes < FILE_BYTES && now_ms < number + FILE_MS && self.path(owner, *number).exists()
+        };
+        let (number, bytes) = match open.remove(owner).filter(grows) {
+            Some(place) => place,
+            None => {
+                fs::DirBuilder::new().recursive(true).mode(0o700).create(self.root.join(owner))?;
+                (self.segments(owner).last().map_or(now_ms, |last| now_ms.max(last.number + 1)), 0)
+            }
+        };
+        let frames: Vec<u8> = chunks.iter().flat_map(wire::encode).collect();
+        OpenOptions::new().append(true).create(true).mode(0o600).open(self.path(owner, number))?.write_all(&frames)?;
+        open.insert(owner.to_owned(), (number, bytes + frames.len() as u64));
+        Ok(())
+    }
+
+    /// The whole chunks of a file behind an offset, and the offset behind them.
+    fn chunks(&self, owner: &str, (number, mut offset): Place) -> (Vec<LogChunkV1>, u64) {
+        let (bytes, mut chunks) = (fs::read(self.path(owner, number)).unwrap_or_default(), Vec::new());
+        let frame_at = |offset: u64| {
+            let rest = bytes.get(offset as usize..)?;
+            rest.get(..wire::frame_bytes(rest.first_chunk()?).ok()?)
+        };
+        while let Some((frame, Ok(chunk))) = frame_at(offset).map(|frame| (frame, wire::decode(frame))) {
+            chunks.push(chunk);
+            offset += frame.len() as u64;
+        }
+        (chunks, offset)
+    }
+
+    /// The next chunks behind a place, and the place behind them; none at the end.
+    pub fn after(&self, owner: &str, place: Place) -> Option<(Vec<LogChunkV1>, Place)> {
+        let unread = self.segments(owner).into_iter().filter(|it| (it.number, it.bytes) > place);
+        unread.map(|it| (it.number, if it.number == place.0 { place.1 } else { 0 })).find_map(|from| {
+            let (chunks, offset) = self.chunks(owner, from);
+            (!chunks.is_empty()).then_some((chunks, (from.0, offset)))
+        })
+    }
+
+    /// The newest lines that fit.
+    pub fn search(&self, query: &LogQueryV1) -> FoundV1 {
+        let (begun, text, mut newest) = (Instant::now(), query.text.to_lowercase(), Newest::default());
+        let (since_ms, until_ms) = query.span_ms;
+        let fits =
+            |line: &KeptLineV1| (since_ms..until_ms).contains(&line.at_ms) && line.text.to_lowercase().contains(&text);
+        for segment in self.segments(&query.owner).into_iter().rev() {
+            let key = (query.owner.clone(), segment.number);
+            if segment.changed_ms + SKEW_MS < newest.more_before_ms.unwrap_or(since_ms) {
+                break;
+            }
+            if self
+                .oldest()
+                .get(&key)
+                .is_some_and(|(bytes, oldest_ms)| *bytes == segment.bytes && *oldest_ms >= until_ms)
+            {
+                continue;
+            }
+            if begun.elapsed() > SEARCH_MAX.0 {
+                newest.more_before_ms = newest.more_before_ms.max(Some(segment.changed_ms.min(until_ms)));
+                break;
+            }
+            let chunks = self.chunks(&query.owner, (segment.number, 0)).0;
+            let oldest_ms = chunks.iter().flat_map(|chunk| &chunk.lines).map(|line| line.at_ms).min();
+            self.oldest().insert(key, (segment.bytes, oldest_ms.unwrap_or(u64::MAX)));
+            for chunk in chunks {
+                if query.name.as_ref().is_none_or(|name| *name == chunk.name || Some(name) == chunk.service.as_ref()) {
+                    let lines = chunk.lines.into_iter().filter(fits);
+                    lines.for_each(|line| newest.add((chunk.machine, chunk.name.clone(), line), query.limit));
+                }
+            }
+        }
+        newest.found()
+    }
+
+    /// Removes the oldest files of these directories: beyond the bytes and before the time of each, then of the tenants that have
+    /// most until all have `all_bytes` at most.
+    pub fn prune(&self, kept: &BTreeMap<String, Retention>, all_bytes: u64) {
+        let remove = |owner: &String, segment: &Segment| {
+            let _ = fs::remove_file(self.path(owner, segment.number));
+            self.oldest().remove(&(owner.clone(), segment.number));
+            segment.bytes
+        };
+        let mut left = BTreeMap::<_, (u64, Vec<(&String, Segment)>)>::new();
+        for (owner, kept) in kept {
+            let mut segments = self.segments(owner);
+            let mut bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
+            segments.reverse();
+            while let Some(oldest) = segments.pop_if(|oldest| bytes > kept.bytes || oldest.changed_ms < kept.oldest_ms)
+            {
+                bytes -= remove(owner, &oldest);
+            }
+            if segments.is_empty() {
+                let _open = self.open.lock();
+                let _ = fs::remove_dir(self.root.join(owner));
+            }
+            let of_top = left.entry(&kept.top).or_default();
+            of_top.0 += bytes;
+            of_top.1.extend(segments.into_iter().map(|segment| (owner, segment)));
+        }
+        left.values_mut().for_each(|(_, segments)| segments.sort_by_key(|(_, it)| std::cmp::Reverse(it.number)));
+        let mut sum: u64 = left.values().map(|(bytes, _)| bytes).sum();
+        while let Some((bytes, segments)) =
+            left.values_mut().max_by_key(|(bytes, _)| *bytes).filter(|_| sum > all_bytes)
+        {
+            let Some(freed) = segments.pop().map(|(owner, oldest)| remove(owner, &oldest)) else { return };
+            (*bytes, sum) = (*bytes - freed, sum - freed);
+        }
+    }
+
+    /// Removes the notes for which `stays` is false.
+    pub fn keep_notes(&self, stays: impl Fn(&str) -> bool) {
+        let gone = self.names("").filter(|(name, _)| name.strip_suffix(".json").is_some_and(|name| !stays(name)));
+        gone.for_each(|(_, entry)| drop(fs::remove_file(entry.path())));
+    }
+
+    /// A small map that this node has noted, by its name. Losing it only causes repeats.
+    pub fn noted(&self, name: &str) -> BTreeMap<String, Place> {
+        let bytes = fs::read(self.root.join(format!("{name}.json"))).unwrap_or_default();
+        serde_json::from_slice(&bytes).unwrap_or_default()
+    }
+
+    /// Notes such a map.
+    pub fn note(&self, name: &str, places: &BTreeMap<String, Place>) {
+        let _ = fs::DirBuilder::new().mode(0o700).create(&self.root);
+        let _ = fs::write(self.root.join(format!("{name}.json")), serde_json::to_vec(places).unwrap_or_default());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chunk(machine: u8, times: std::ops::Range<u64>, text: &str) -> LogChunkV1 {
+        let lines = times.map(|at_ms| KeptLineV1 { at_ms, ordinal: 0, stderr: false, text: format!("{text} {at_ms}") });
+        let (name, service) = (format!("web-{machine}").parse().unwrap(), "web".parse().ok().filter(|_| machine < 3));
+        LogChunkV1 { machine: MachineId([machine; 16]), name, service, forwards: true, lines: lines.collect() }
+    }
+
+    fn times(store: &LogStore, text: &str, name: &str, limit: u32) -> (Vec<u64>, bool) {
+        let query =
+            LogQueryV1 { owner: "acme.1".into(), text: text.into(), name: name.parse().ok(), span_ms: (2, 9), limit };
+        let found = store.search(&query);
+        (found.lines.iter().map(|(_, _, line)| line.at_ms).collect(), found.more_before_ms.is_some())
+    }
+
+    #[test]
+    fn lines_are_found_once_also_behind_a_torn_file() {
+        let data = tempfile::tempdir().unwrap();
+        let store = LogStore::new(data.path());
+        store.add("acme.1", &[chunk(1, 0..4, "Größe"), chunk(2, 4..6, "other")], 100).unwrap();
+        let torn = &wire::encode(&chunk(1, 0..9, "torn"))[..70];
+        OpenOptions::new().append(true).open(store.path("acme.1", 100)).unwrap().write_all(torn).unwrap();
+        let store = LogStore::new(data.path());
+        store.add("acme.1", &[chunk(1, 3..4, "Größe"), chunk(3, 7..12, "GRÖßE")], 50).unwrap();
+        store.add("acme.2", &[chunk(1, 5..6, "Größe")], 50).unwrap();
+        assert_eq!(times(&store, "größe", "", 9), (vec![2, 3, 7, 8], false));
+        assert_eq!(times(&store, "", "web", 3), (vec![3, 4, 5], true));
+        assert_eq!(times(&store, "", "web-3", 9), (vec![7, 8], false));
+        let read = std::iter::successors(store.after("acme.1", (0, 0)), |(_, place)| store.after("acme.1", *place));
+        assert_eq!(read.map(|(chunks, _)| chunks.len()).collect::<Vec<_>>(), [2, 2]);
+        assert_eq!(
+            store
+                .search(&LogQueryV1 { owner: "../logs/acme.1".into(), span_ms: (0, 9), limit: 9, ..Default::default() })
+                .lines,
+            []
+        );
+    }
+
+    #[test]
+    fn the_tenant_that_has_most_loses_its_oldest_lines() {
+        let data = tempfile::tempdir().unwrap();
+        let (store, mebibyte) = (LogStore::new(data.path()), [chunk(1, 0..1, &"x".repeat(1 << 20))]);
+        for (owner, files) in [("loud.1", 6), ("quiet.1", 1), ("gone.1", 1), ("old.1", 1)] {
+            (0..files).for_each(|_| store.add(owner, &mebibyte, 10).unwrap());
+        }
+        let retention = |owner: &str| Retention {
+            bytes: if owner == "gone.1" { 0 } else { 5 << 20 },
+            oldest_ms: if owner == "old.1" { u64::MAX } else { 0 },
+            top: tenant_of(owner).map(|(tenant, _)| tenant),
+        };
+        let kept = store.owners().into_iter().map(|owner| (owner.clone(), retention(&owner))).collect();
+        let numbers = |owner| store.segments(owner).iter().map(|segment| segment.number).collect::<Vec<_>>();
+        store.prune(&kept, u64::MAX);
+        assert_eq!((numbers("loud.1"), store.owners().len()), (vec![12, 13, 14, 15], 2));
+        store.prune(&kept, 3 << 20);
+        assert_eq!((numbers("loud.1"), numbers("quiet.1")), (vec![15], vec![10]));
+    }
+}

@@ -1,0 +1,196 @@
+//! Decides who passes the login of a domain. This needs the key of the CA, so front doors without it ask a voter.
+//!
+//! A pass and a login under way are encrypted cookies for one host of one tenant, so no node remembers either.
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use fabric::ids::TokenId;
+use fabric::model::Name;
+use fabric::rpc::Refusal;
+use fabric::seams::draw;
+use fabric::token::api::ApiToken;
+use raft_store::command::{Grant, PolicyKind, Provider};
+use raft_store::state::State;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use smartnode_door::login::{CALLBACK, KnockV1, LIFETIMES, VerdictV1, VisitorV1};
+use smartnode_machines::secrets::policies;
+use smartnode_outward::oidc::{self, LoginError, Person, Registration};
+
+use crate::context::Context;
+
+/// The purpose for which a client's secret is encrypted.
+pub const CLIENT_SECRET: &str = "provider";
+/// Bytes of the groups in a pass: browsers keep cookies of 4 KiB.
+const GROUPS_BYTES_MAX: usize = 1_500;
+/// A replica that may be older than this lets nobody in, as it accepts no API token.
+const REPLICA_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(300);
+
+#[derive(Serialize, Deserialize)]
+enum Cookie {
+    /// A login under way: its verifier, its redirection, and the path that is wanted.
+    Begun([String; 3]),
+    Token([u8; 8]),
+    /// Issuer, subject, name; address; groups.
+    Person([String; 3], Option<String>, Vec<String>),
+}
+
+/// The cluster as a client of its provider.
+///
+/// # Errors
+/// When the client has a secret, and this node no key.
+pub fn registration(state: &State, provider: &Provider) -> Result<Registration, Refusal> {
+    let secret =
+        if provider.sealed.is_empty() { None } else { policies::open(state, CLIENT_SECRET, &provider.sealed)? };
+    let Provider { issuer, client_id, scopes, groups_claim, .. } = provider.clone();
+    Ok(Registration {
+        issuer,
+        client_id,
+        secret: secret.and_then(|bytes| String::from_utf8(bytes).ok()),
+        scopes,
+        groups_claim,
+    })
+}
+
+/// The grants that fit a person, in their order.
+pub fn grants<'a>(provider: &'a Provider, person: &'a Person) -> impl Iterator<Item = &'a Grant> {
+    provider.grants.iter().filter(|grant| match grant.group.strip_prefix("email:") {
+        Some(address) => person.email.as_ref().is_some_and(|email| email.eq_ignore_ascii_case(address)),
+        None => person.groups.contains(&grant.group),
+    })
+}
+
+/// Who a pass stands for in a tenant now; none if its token or its grant is gone.
+fn visitor(state: &State, tenant: &Name, pass: Cookie, now_ms: u64) -> Option<VisitorV1> {
+    match pass {
+        Cookie::Begun(_) => None,
+        // Tokens of others than the tenant's own members are refused, so that nobody types one at a page of this tenant.
+        Cookie::Token(id) => {
+            let token = state
+                .api_tokens
+                .get(&TokenId(id))
+                .filter(|it| it.expires_ms > now_ms && it.tenant.as_ref() == Some(tenant))?;
+            let name = token.member.as_ref().filter(|_| token.from.is_empty())?.to_string();
+            Some(VisitorV1 {
+                id: format!("member:{name}"),
+                name,
+                role: state.role_of(token)?.to_string(),
+                ..VisitorV1::default()
+            })
+        }
+        Cookie::Person([issuer, subject, name], email, groups) => {
+            let (provider, person) =
+                (state.provider().filter(|it| it.issuer == issuer)?, Person { subject, name, email, groups });
+            let reaches = |grant: &&Grant| {
+                grant.tenant.as_ref().map_or(grant.role.word() == "operator", |of| state.is_within(tenant, of))
+            };
+            let role = grants(provider, &person).find(reaches)?.role.to_string();
+            Some(VisitorV1 {
+                name: person.name,
+                id: format!("sso:{}", person.subject),
+                email: person.email,
+                groups: person.groups,
+                role,
+            })
+        }
+    }
+}
+
+/// The cookies of one host.
+struct Jar<'a> {
+    context: &'a Context,
+    about: String,
+    now_ms: u64,
+}
+
+impl Jar<'_> {
+    fn close(&self, cookie: &Cookie, seconds: u64) -> Result<String, Refusal> {
+        let plain = serde_json::to_vec(&(self.now_ms + seconds * 1_000, cookie)).unwrap_or_default();
+        let sealed = self
+            .context
+            .cluster
+            .ledger
+            .read(|state| policies::close(state, &self.about, plain, &*self.context.entropy))?;
+        Ok(URL_SAFE_NO_PAD.encode(sealed))
+    }
+
+    fn open<T: DeserializeOwned>(&self, text: &str) -> Result<Option<T>, Refusal> {
+        let sealed = URL_SAFE_NO_PAD.decode(text).unwrap_or_default();
+        let plain = self.context.cluster.ledger.read(|state| policies::open(state, &self.about, &sealed))?;
+        let read = plain.and_then(|plain| serde_json::from_slice::<(u64, T)>(&plain).ok());
+        Ok(read.filter(|(until_ms, _)| *until_ms > self.now_ms).map(|(_, cookie)| cookie))
+    }
+
+    fn visitor(&self, tenant: &Name, pass: Option<Cookie>) -> Option<VisitorV1> {
+        self.context.cluster.ledger.read(|state| visitor(state, tenant, pass?, self.now_ms))
+    }
+
+    /// A pass, if it would let somebody in.
+    fn admit(&self, tenant: &Name, pass: &Cookie, back: String) -> Result<VerdictV1, Refusal> {
+        let text = self.close(pass, LIFETIMES[0])?;
+        Ok(self.visitor(tenant, self.open(&text)?).map_or(VerdictV1::Refused, |_| VerdictV1::Pass(text, back)))
+    }
+}
+
+/// The pass of a person, with as many groups as fit: those with a grant first.
+fn pass_of(provider: &Provider, mut person: Person) -> Cookie {
+    person.groups.sort_by_key(|group| !provider.grants.iter().any(|grant| grant.group == *group));
+    let mut bytes = 0;
+    person.groups.retain(|group| {
+        bytes += group.len() + 3;
+        bytes < GROUPS_BYTES_MAX
+    });
+    person.name.truncate(person.name.floor_char_boundary(255));
+    Cookie::Person([provider.issuer.clone(), person.subject, person.name], person.email, person.groups)
+}
+
+fn failed(error: LoginError) -> VerdictV1 {
+    tracing::info!(?error, "a login at a front door has failed");
+    if matches!(error, LoginError::Away(_)) { VerdictV1::Away } else { VerdictV1::Refused }
+}
+
+/// Decides about a knock at a host of a tenant.
+///
+/// # Errors
+/// `not-ready` when this node cannot decide.
+pub async fn decide(context: &Context, tenant: &Name, host: &str, knock: KnockV1) -> Result<VerdictV1, Refusal> {
+    let ledger = &context.cluster.ledger;
+    let (made_ms, provider) = ledger.read(|state| {
+        let made_ms =
+            state.policy(PolicyKind::Door, Some(tenant), host).and(state.tenants.get(tenant)).map(|it| it.created_ms);
+        (made_ms, state.provider().map(|provider| (provider.clone(), registration(state, provider))))
+    });
+    let is_current = ledger.staleness().is_some_and(|age| age < REPLICA_AGE_MAX);
+    let made_ms = made_ms
+        .filter(|_| is_current)
+        .ok_or_else(|| Refusal::new("not-ready", "this node does not know that login"))?;
+    let (jar, oidc) =
+        (Jar { context, about: format!("pass {tenant} {made_ms} {host}"), now_ms: ledger.now_ms() }, &context.oidc);
+    Ok(match (knock, provider) {
+        (KnockV1::Pass(text), _) => jar.visitor(tenant, jar.open(&text)?).map_or(VerdictV1::Refused, VerdictV1::Enter),
+        (KnockV1::Token(text), _) => {
+            let is_real = |token: &ApiToken| {
+                ledger.read(|state| state.api_tokens.get(&token.id).is_some_and(|it| token.has_secret(it.secret_hash)))
+            };
+            let Some(token) = text.parse().ok().filter(is_real) else { return Ok(VerdictV1::Refused) };
+            jar.admit(tenant, &Cookie::Token(token.id.0), String::new())?
+        }
+        (_, None) => VerdictV1::Form,
+        (KnockV1::Begin(origin, back), Some((_, client))) => {
+            let (verifier, redirect) = (oidc::verifier(draw(&*context.entropy)), format!("{origin}{CALLBACK}"));
+            let begun = jar.close(&Cookie::Begun([verifier.clone(), redirect.clone(), back]), LIFETIMES[1])?;
+            oidc.begin(&client?, &redirect, &verifier)
+                .await
+                .map_or_else(failed, |address| VerdictV1::Provider(address, begun))
+        }
+        (KnockV1::Return([begun, state, code]), Some((provider, client))) => match jar.open(&begun)? {
+            Some(Cookie::Begun([verifier, redirect, back])) if oidc::state(&verifier) == state => {
+                match oidc.finish(&client?, [&redirect, &verifier, &code], jar.now_ms).await {
+                    Ok(person) => jar.admit(tenant, &pass_of(&provider, person), back)?,
+                    Err(error) => failed(error),
+                }
+            }
+            _ => VerdictV1::Refused,
+        },
+    })
+}

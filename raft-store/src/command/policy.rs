@@ -1,0 +1,222 @@
+//! Standing orders of the cluster and its tenants: sinks, mutes, prices, budgets, retention of logs, the provider of logins,
+//! and domains behind a login. Also what nodes report about them, and about usage.
+
+use fabric::model::{AccessRole, Name, UsageRecordV1};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// The kinds of [`PolicyV1`].
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PolicyKindV1 {
+    /// Has a name that its creator chooses.
+    Sink,
+    /// Its name says which alarms are meant.
+    Mute,
+    /// Its name is the first month for which it holds.
+    Prices,
+    /// Has no name.
+    Budget,
+    /// Has no name.
+    Logs,
+    /// Has no name.
+    Provider,
+    /// Its name is a host.
+    Door,
+}
+/// Current version of a policy's kind.
+pub type PolicyKind = PolicyKindV1;
+
+/// Identifies a policy.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PolicyKeyV1 {
+    /// Its kind.
+    pub kind: PolicyKindV1,
+    /// Its tenant; none for the whole cluster.
+    pub tenant: Option<Name>,
+    /// See the kinds.
+    pub name: String,
+}
+/// Current version of a policy's key.
+pub type PolicyKey = PolicyKeyV1;
+
+impl PolicyKeyV1 {
+    /// The key with these parts.
+    pub fn new(kind: PolicyKind, tenant: Option<&Name>, name: &str) -> Self {
+        PolicyKey { kind, tenant: tenant.cloned(), name: name.to_owned() }
+    }
+}
+
+/// Something that a sink can get.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TopicV1 {
+    /// Beginnings and ends of problems.
+    Alarms,
+    /// Events of the ledger.
+    Events,
+    /// Entries of the audit, with refusals.
+    Audit,
+    /// Records of usage.
+    Usage,
+    /// Lines of machines.
+    Logs,
+}
+/// Current version of a topic.
+pub type Topic = TopicV1;
+
+/// A place outside that is told what happens.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct SinkV1 {
+    /// Its address without what may be secret.
+    pub shown: String,
+    /// Its whole address and its secrets, encrypted with a key that follows from the CA's.
+    pub sealed: Vec<u8>,
+    /// The form of its messages.
+    pub format: String,
+    /// What it gets.
+    pub topics: Vec<TopicV1>,
+    /// The only kinds of events, or verbs of the audit, that it gets; empty for all.
+    pub kinds: Vec<String>,
+    /// Requests to the API are taken from it.
+    pub takes_commands: bool,
+}
+/// Current version of a sink.
+pub type Sink = SinkV1;
+
+/// The role that the people of a group have.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct GrantV1 {
+    /// As the provider names it.
+    pub group: String,
+    /// None for a role of the cluster.
+    pub tenant: Option<Name>,
+    /// The role.
+    pub role: AccessRole,
+}
+/// Current version of a grant.
+pub type Grant = GrantV1;
+
+/// A provider of OpenID Connect.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct ProviderV1 {
+    /// Its address.
+    pub issuer: String,
+    /// The name of the cluster there.
+    pub client_id: String,
+    /// The client's secret, encrypted like a sink's address; empty for a public client.
+    pub sealed: Vec<u8>,
+    /// Scopes to ask for, with spaces between them.
+    pub scopes: String,
+    /// The claim that has a person's groups.
+    pub groups_claim: String,
+    /// The first one that fits a person counts.
+    pub grants: Vec<GrantV1>,
+}
+/// Current version of a provider.
+pub type Provider = ProviderV1;
+
+/// A standing order.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum PolicyV1 {
+    /// See [`SinkV1`].
+    Sink(SinkV1),
+    /// Alarms that do not begin before this time.
+    Mute { until_ms: u64, reason: String },
+    /// Millionths of the currency for a unit of each meter.
+    Prices { currency: String, micros: [u64; 9] },
+    /// What a tenant and those below it may spend in a month, and whether their machines stop then.
+    Budget { micros: u64, stops: bool },
+    /// How much of a tenant's logs is kept, and for how long.
+    Logs { bytes: u64, for_ms: u64 },
+    /// See [`ProviderV1`].
+    Provider(ProviderV1),
+    /// Front doors let only the tenant's people through to this host.
+    Door,
+}
+/// Current version of a policy.
+pub type Policy = PolicyV1;
+
+impl PolicyV1 {
+    /// Its kind.
+    pub fn kind(&self) -> PolicyKind {
+        match self {
+            Policy::Sink(_) => PolicyKind::Sink,
+            Policy::Mute { .. } => PolicyKind::Mute,
+            Policy::Prices { .. } => PolicyKind::Prices,
+            Policy::Budget { .. } => PolicyKind::Budget,
+            Policy::Logs { .. } => PolicyKind::Logs,
+            Policy::Provider(_) => PolicyKind::Provider,
+            Policy::Door => PolicyKind::Door,
+        }
+    }
+}
+
+/// How a sink or a budget stands.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct StandingV1 {
+    /// The policy.
+    pub key: PolicyKeyV1,
+    /// Its revision. News of an earlier one is ignored.
+    pub revision: u64,
+    /// For a sink the index up to which it has got everything. For a budget the percentage that it has passed.
+    pub mark: u64,
+    /// What is wrong with it.
+    pub trouble: Option<String>,
+}
+/// Current version of it.
+pub type Standing = StandingV1;
+
+/// A request about policies or usage.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum PolicyAskV1 {
+    /// Makes a policy, or replaces it.
+    Put { key: PolicyKeyV1, policy: PolicyV1 },
+    /// Removes a policy.
+    Delete(PolicyKeyV1),
+    /// Makes an entry in the audit that this sink alone gets.
+    Test(PolicyKeyV1),
+    /// News of the leader.
+    Note(Vec<StandingV1>),
+    /// Records that a node has closed. Its batches have rising numbers, by which a repeated one counts once.
+    Usage { batch: u64, records: Vec<UsageRecordV1> },
+}
+/// Current version of such a request.
+pub type PolicyAsk = PolicyAskV1;
+
+impl PolicyAskV1 {
+    /// Name of the request in the audit.
+    pub fn verb(&self) -> &'static str {
+        match (self, self.key().map(|key| key.kind)) {
+            (PolicyAsk::Note(_), _) => "note-policies",
+            (PolicyAsk::Test(_), _) => "test-sink",
+            (PolicyAsk::Delete(_), Some(PolicyKind::Sink)) => "delete-sink",
+            (PolicyAsk::Delete(_), Some(PolicyKind::Mute)) => "unmute-alarm",
+            (PolicyAsk::Delete(_), Some(PolicyKind::Budget)) => "delete-budget",
+            (PolicyAsk::Delete(_), Some(PolicyKind::Provider)) => "delete-sso",
+            (PolicyAsk::Delete(_), Some(PolicyKind::Door)) => "drop-login",
+            (_, Some(PolicyKind::Sink)) => "put-sink",
+            (_, Some(PolicyKind::Mute)) => "mute-alarm",
+            (_, Some(PolicyKind::Prices)) => "set-prices",
+            (_, Some(PolicyKind::Budget)) => "set-budget",
+            (_, Some(PolicyKind::Logs)) => "set-log-retention",
+            (_, Some(PolicyKind::Provider)) => "set-sso",
+            (_, Some(PolicyKind::Door)) => "require-login",
+            (_, None) => "report-usage",
+        }
+    }
+
+    /// The policy of a client's request. Reports of nodes have none, and no entry in the audit: a sink would otherwise be told
+    /// that it was told.
+    pub fn key(&self) -> Option<&PolicyKey> {
+        match self {
+            PolicyAsk::Put { key, .. } | PolicyAsk::Delete(key) | PolicyAsk::Test(key) => Some(key),
+            PolicyAsk::Note(_) | PolicyAsk::Usage { .. } => None,
+        }
+    }
+
+    /// The object of the request, for the audit.
+    pub fn about(&self) -> String {
+        match self.key() {
+            Some(PolicyKey { tenant: Some(tenant), name, .. }) if name.is_empty() => tenant.to_string(),
+            key => key.map(|key| key.name.clone()).unwrap_or_default(),
+        }
+    }
+}

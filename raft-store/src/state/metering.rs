@@ -1,0 +1,190 @@
+//! Sums of usage by month, tenant and thing. Records of single hours stay only until sinks have got them.
+
+use std::sync::Arc;
+
+use fabric::ids::NodeId;
+use fabric::model::{Amounts, Billed, BilledV1, HOUR_MS, Name, UsageRecord, UsageRecordV1, add_amounts, month_of};
+use fabric::records;
+use fabric::rpc::Refusal;
+use imbl::{OrdMap, Vector};
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::State;
+use crate::codes;
+use crate::command::Topic;
+
+/// Most records of one batch, so that it fits into an entry.
+pub const USAGE_BATCH_MAX: usize = 256;
+/// Months that are kept: the newest ones that have any usage, so that a wrong clock deletes none.
+pub const USAGE_MONTHS_MAX: usize = 14;
+/// A record that claims to be older than this, or of the future, counts for the present month.
+const AGE_HOURS_MAX: u64 = 366 * 24;
+/// Lines of one tenant in one month, and of all. Further things share a line.
+const LINES_MAX: [usize; 2] = [2_000, 300_000];
+/// Records that wait for sinks.
+const WAITING_MAX: usize = 50_000;
+/// Deleted tenants that are remembered.
+const HEIRS_MAX: usize = 10_000;
+/// Longest source and name of a record.
+const TEXT_BYTES_MAX: usize = 300;
+/// The name of a shared line.
+const OTHERS: &str = "(others)";
+
+/// Identifies a line of a bill.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BillKeyV1 {
+    /// Such as 202612.
+    pub month: u32,
+    /// Its name; `acme (deleted)` for one that is gone.
+    pub tenant: String,
+    /// What the line is about.
+    pub kind: BilledV1,
+    /// Its name.
+    pub name: String,
+}
+/// Current version of it.
+pub type BillKey = BillKeyV1;
+
+impl BillKeyV1 {
+    /// The line after its tenant was deleted.
+    fn inherited(self, heir: Option<&Name>) -> Self {
+        match heir {
+            Some(heir) => BillKey { tenant: heir.to_string(), name: format!("{}/{}", self.tenant, self.name), ..self },
+            None => BillKey { tenant: format!("{} (deleted)", self.tenant), ..self },
+        }
+    }
+
+    /// The least key of a tenant in a month.
+    fn first(month: u32, tenant: &str) -> Self {
+        BillKey { month, tenant: tenant.to_owned(), kind: Billed::Machine, name: String::new() }
+    }
+}
+
+/// A line in a snapshot.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct BillLineV1(pub BillKeyV1, pub [u64; 9]);
+
+/// A node's last batch in a snapshot.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct LastBatchV1(pub NodeId, pub u64);
+
+/// A deleted tenant in a snapshot, with the one that pays for it and the time of its deletion.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct HeirV1(pub Name, pub (Name, u64));
+
+/// The records of one entry.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct ClosedUsageV1 {
+    /// The entry.
+    pub index: u64,
+    /// Its records.
+    pub records: Vec<UsageRecordV1>,
+}
+
+records!(BillLineV1 = (577, 1), LastBatchV1 = (578, 1), ClosedUsageV1 = (579, 1), HeirV1 = (590, 1));
+
+/// All that the ledger has of usage.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Metering {
+    /// The sums.
+    pub lines: OrdMap<BillKey, Amounts>,
+    /// The number of each node's last batch.
+    pub batches: OrdMap<NodeId, u64>,
+    /// For deleted tenants, the one above that pays for their late records, and when they were deleted.
+    pub heirs: OrdMap<Name, (Name, u64)>,
+    /// Records that a sink has not got yet, oldest first.
+    pub waiting: Vector<Arc<ClosedUsageV1>>,
+}
+
+impl Metering {
+    /// The lines of a month.
+    pub fn month(&self, month: u32) -> impl Iterator<Item = (&BillKey, &Amounts)> + '_ {
+        self.lines.range(BillKey::first(month, "")..).take_while(move |(key, _)| key.month == month)
+    }
+
+    fn of_tenant<'a>(&'a self, month: u32, tenant: &'a str) -> impl Iterator<Item = &'a BillKey> + 'a {
+        let keys = self.lines.range(BillKey::first(month, tenant)..).map(|(key, _)| key);
+        keys.take_while(move |key| key.month == month && key.tenant == tenant)
+    }
+
+    fn months(&self) -> Vec<u32> {
+        let from = |month: u32| self.lines.range(BillKey::first(month, "")..).next().map(|(key, _)| key.month);
+        std::iter::successors(from(0), |month| from(month + 1)).collect()
+    }
+
+    fn add(&mut self, mut key: BillKey, amounts: &Amounts) {
+        if !self.lines.contains_key(&key)
+            && (self.lines.len() >= LINES_MAX[1] || self.of_tenant(key.month, &key.tenant).count() >= LINES_MAX[0])
+        {
+            key.name = OTHERS.to_owned();
+        }
+        add_amounts(self.lines.entry(key).or_default(), amounts);
+    }
+
+    /// Gives the lines of a deleted tenant to the one above it, which could otherwise hide what it uses. Without one they stay for
+    /// operators, apart from those of a later tenant of that name.
+    pub(super) fn retire(&mut self, tenant: &Name, parent: Option<&Name>, now_ms: u64) {
+        for month in self.months() {
+            for key in self.of_tenant(month, tenant.as_str()).cloned().collect::<Vec<_>>() {
+                let amounts = self.lines.remove(&key).unwrap_or_default();
+                self.add(key.inherited(parent), &amounts);
+            }
+        }
+        let wards = self.heirs.iter().filter(|(_, (heir, _))| heir == tenant).map(|(gone, _)| gone.clone());
+        for gone in wards.chain([tenant.clone()]).collect::<Vec<_>>() {
+            match parent {
+                Some(parent) => self.heirs.insert(gone, (parent.clone(), now_ms)),
+                None => self.heirs.remove(&gone),
+            };
+        }
+        let oldest = self.heirs.iter().filter(|_| self.heirs.len() > HEIRS_MAX).min_by_key(|(_, (_, at_ms))| *at_ms);
+        if let Some(oldest) = oldest.map(|(gone, _)| gone.clone()) {
+            self.heirs.remove(&oldest);
+        }
+    }
+}
+
+impl State {
+    /// The line for which a record counts.
+    pub fn line_of(&self, record: &UsageRecord) -> BillKey {
+        let now = self.now_ms() / HOUR_MS;
+        // The ledger's time stands still between entries, so records that are still open may be ahead of it.
+        let is_likely = (now.saturating_sub(AGE_HOURS_MAX)..=now + 1).contains(&record.hour);
+        let month = month_of(if is_likely { record.hour } else { now } * HOUR_MS);
+        let key = BillKey { month, tenant: record.tenant.to_string(), kind: record.kind, name: record.name.clone() };
+        match self.metering.heirs.get(&record.tenant) {
+            _ if self.tenants.get(&record.tenant).is_some_and(|tenant| tenant.created_ms <= record.since_ms) => key,
+            None if self.metering.lines.len() >= LINES_MAX[1] => BillKey { tenant: OTHERS.to_owned(), ..key },
+            heir => key.inherited(heir.map(|(heir, _)| heir)),
+        }
+    }
+
+    pub(super) fn take_usage(&mut self, node: NodeId, batch: u64, records: &[UsageRecord]) -> Result<(), Refusal> {
+        let is_text = |text: &String| text.len() <= TEXT_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
+        let is_valid = |it: &UsageRecord| it.tenant.is_valid() && is_text(&it.source) && is_text(&it.name);
+        if records.len() > USAGE_BATCH_MAX || !records.iter().all(is_valid) {
+            return Err(Refusal::new(codes::INVALID, "these are no records of usage"));
+        }
+        if self.metering.batches.get(&node).is_some_and(|last| batch <= *last) {
+            return Ok(());
+        }
+        if self.metering.batches.insert(node, batch).is_none() {
+            let nodes = &self.nodes;
+            super::retain(&mut self.metering.batches, |node, _| nodes.contains_key(node));
+        }
+        for record in records {
+            self.metering.add(self.line_of(record), &record.amounts);
+        }
+        let (index, sent) = (self.revision(), self.least_cursor(&[Topic::Usage]).unwrap_or(u64::MAX));
+        let metering = &mut self.metering;
+        if let Some(last) = metering.months().into_iter().rev().nth(USAGE_MONTHS_MAX) {
+            super::retain(&mut metering.lines, |key, _| key.month > last);
+        }
+        metering.waiting.push_back(Arc::new(ClosedUsageV1 { index, records: records.to_vec() }));
+        let mut count: usize = metering.waiting.iter().map(|closed| closed.records.len().max(1)).sum();
+        while metering.waiting.front().is_some_and(|oldest| oldest.index <= sent || count > WAITING_MAX) {
+            count -= metering.waiting.pop_front().map_or(0, |oldest| oldest.records.len().max(1));
+        }
+        Ok(())
+    }
+}

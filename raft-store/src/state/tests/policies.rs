@@ -1,0 +1,117 @@
+use fabric::limits::AUDIT_ENTRIES_MAX;
+use fabric::model::{HOUR_MS, month_of};
+
+use super::*;
+use crate::limits::FEATURE_LEVEL;
+
+fn world() -> World {
+    let mut world = World::new();
+    world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+    for (tenant, parent) in [("acme", None), ("sub", Some("acme")), ("other", None)] {
+        world.ok(Command::CreateTenant { name: name(tenant), parent: parent.map(name), quota: Quota::default() });
+    }
+    world
+}
+
+fn budget(tenant: &str) -> Command {
+    let key = PolicyKey::new(PolicyKind::Budget, Some(&name(tenant)), "");
+    policy(PolicyAsk::Put { key, policy: Policy::Budget { micros: 1, stops: true } })
+}
+
+/// Notes a mark at the only policy of a kind.
+fn mark(world: &mut World, kind: PolicyKind, mark: u64) {
+    let record = world.state.policies_of(kind).next().unwrap().clone();
+    world.ok(policy(PolicyAsk::Note(vec![Standing {
+        key: record.key.clone(),
+        revision: record.revision,
+        mark,
+        trouble: None,
+    }])));
+}
+
+#[test]
+fn a_tenant_changes_its_own_policies_and_no_budget_from_above() {
+    let mut world = world();
+    let may = |world: &mut World, tenant: &str, command: Command| {
+        world.ask_as(Actor { tenant: Some(name(tenant)), ..Actor::fabric(node_id(1)) }, None, command).is_ok()
+    };
+    assert!(may(&mut world, "acme", put_sink(Some("sub"), Topic::Alarms)) && may(&mut world, "sub", budget("sub")));
+    for denied in [
+        put_sink(None, Topic::Alarms),
+        put_sink(Some("other"), Topic::Alarms),
+        policy(PolicyAsk::Note(vec![])),
+        usage(1, "other", 0),
+    ] {
+        assert!(!may(&mut world, "acme", denied));
+    }
+    assert!(may(&mut world, "acme", budget("sub")) && !may(&mut world, "sub", budget("sub")));
+    world.ok(budget("acme"));
+    assert!(!may(&mut world, "acme", budget("acme")));
+    mark(&mut world, PolicyKind::Budget, 100);
+    let is_stopped = |world: &World, tenant| world.state.bounds_of(&name(tenant)).is_some_and(|it| it.is_over_budget);
+    assert!(is_stopped(&world, "sub") && !is_stopped(&world, "other"));
+    world.ok(budget("acme"));
+    assert!(!is_stopped(&world, "sub"), "a new budget is judged anew");
+}
+
+#[test]
+fn the_audit_waits_for_a_sink_and_has_no_entry_about_its_cursor() {
+    let mut world = world();
+    world.ok(put_sink(None, Topic::Events));
+    let (cursor, entry) = (world.state.settings.index, world.state.audit.back().unwrap().clone());
+    for index in 1..=AUDIT_ENTRIES_MAX as u64 + 50 {
+        world.state.audit.push_back(Arc::new(AuditEntry { index: cursor + index, ..AuditEntry::clone(&entry) }));
+    }
+    world.state.settings.audit_count += AUDIT_ENTRIES_MAX as u64 + 50;
+    world.state.trim_audit();
+    assert_eq!(world.state.audit_oldest(), cursor);
+    world.state.policies.clear();
+    world.state.trim_audit();
+    assert_eq!(world.state.audit.len(), AUDIT_ENTRIES_MAX);
+
+    let mut world = self::world();
+    world.ok(put_sink(None, Topic::Events));
+    let count = world.state.settings.audit_count;
+    mark(&mut world, PolicyKind::Sink, 99);
+    world.ok(put_sink(None, Topic::Audit));
+    let sink = world.state.policies_of(PolicyKind::Sink).next().unwrap();
+    assert_eq!((world.state.settings.audit_count, sink.mark), (count + 1, 99), "a sink that is replaced goes on");
+}
+
+#[test]
+fn usage_counts_once_and_a_new_tenant_inherits_none() {
+    let mut world = world();
+    let hour = world.at_ms / HOUR_MS;
+    for (batch, hour) in [(5, hour), (5, hour), (4, hour), (6, u64::MAX)] {
+        world.ok(usage(batch, "other", hour));
+    }
+    let lines = |world: &World| {
+        world
+            .state
+            .metering
+            .month(month_of(world.at_ms))
+            .map(|(key, sum)| (key.tenant.clone(), sum[0]))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!((lines(&world), world.state.metering.waiting.len()), (vec![("other".to_owned(), 2)], 0));
+    world.ok(Command::DeleteTenant { name: name("other"), expected_revision: None });
+    world.at_ms += 2 * HOUR_MS;
+    world.ok(Command::CreateTenant { name: name("other"), parent: None, quota: Quota::default() });
+    world.ok(usage(7, "other", hour));
+    assert_eq!(lines(&world), [("other (deleted)".to_owned(), 3)]);
+
+    world.ok(usage(8, "sub", hour));
+    world.ok(Command::DeleteTenant { name: name("sub"), expected_revision: None });
+    world.ok(usage(9, "sub", hour));
+    assert_eq!(lines(&world)[0], ("acme".to_owned(), 2), "the tenant above pays, also for what comes late");
+}
+
+#[test]
+fn the_newest_months_stay_however_far_a_clock_jumps() {
+    let mut world = world();
+    for batch in 1..=20 {
+        world.at_ms += if batch == 20 { 90_000 } else { 32 } * 24 * HOUR_MS;
+        world.ok(usage(batch, "acme", world.at_ms / HOUR_MS));
+    }
+    assert_eq!(world.state.metering.lines.len(), USAGE_MONTHS_MAX);
+}
