@@ -10,17 +10,21 @@ use fabric::rpc::Refusal;
 use crate::context::Context;
 use crate::moving::many::{self, Leaving};
 
-/// Pause before machines that found no node are tried again.
-const RETRY: Duration = Duration::from_secs(30);
+/// First and longest pause before machines that found no node are tried again. Often that node is only away for a moment.
+const RETRY: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// Works until the node stops.
 pub async fn run(context: &Arc<Context>) {
-    let mut ledger = context.cluster.ledger.changed();
+    let (mut ledger, mut pause) = (context.cluster.ledger.changed(), RETRY);
     loop {
         if let Err(refusal) = follow(context).await {
             tracing::warn!(reason = %refusal, "machines wait for volumes that are on other nodes");
-            tokio::time::sleep(RETRY).await;
-        } else if ledger.changed().await.is_err() {
+            tokio::time::sleep(pause).await;
+            pause = RETRY_MAX.min(2 * pause);
+        } else if ledger.changed().await.is_ok() {
+            pause = RETRY;
+        } else {
             return;
         }
     }
