@@ -62,6 +62,7 @@ pub fn taken(state: &State, machine: MachineId) -> Vec<Takeover> {
     let since = |record: &MachineRecord| record.placement.map(|placement| (placement.node, placement.since_ms));
     let taken = state.group(named).into_iter().filter_map(|other| {
         let epoch = match other.placement {
+            Some(own) if named.placement.is_none() => own.fresh.then_some(other.epoch),
             Some(_) => (since(other) == since(named)).then_some(other.epoch),
             None => other.spec.options.history.left_disk.as_ref().map(|left| left.epoch + 1),
         };
