@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo test test-all proofs test-console test-api test-guests bench bench-overlay peers build package test-package sim swarm mutants fmt setup tools browser clean
+.PHONY: help demo test test-all proofs test-console test-api test-guests bench bench-overlay peers build package test-package sim swarm mutants fmt setup tools browser clients clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -9,7 +9,7 @@ demo: setup ## build, then a throw-away fabric of three nodes: join, run, fail o
 	cargo build --release --locked -p smartnode
 	target/release/smartnode demo
 
-test: setup tools browser ## formatting, lints, licences, all tests, the simulator's determinism check and a short swarm
+test: setup tools browser clients ## formatting, lints, licences, all tests, the simulator's determinism check and a short swarm
 	./scripts/test
 
 test-all: export SMARTNODE_TEST_ALL = 1
@@ -73,6 +73,9 @@ tools:
 
 browser:
 	@./scripts/setup browser
+
+clients:
+	@./scripts/setup clients
 
 clean: ## remove what was built
 	cargo clean

@@ -174,6 +174,14 @@ pub const ADDRESSES_MAX: usize = 2 * NODES_MAX;
 pub const DATAGRAMS_WAITING_MAX: usize = 16;
 /// After this time without a direct answer from a peer, a node also tries to reach it through others.
 pub const RELAY_AFTER: Duration = Duration::from_secs(1);
+/// The same for a peer behind NAT, or on a node that is.
+pub const RELAY_HIDDEN_AFTER: Duration = Duration::from_millis(250);
+/// Nodes to which one behind NAT keeps connections open, and which relay for it.
+pub const ANCHORS_MAX: usize = 2;
+/// Relayed peers that a node behind NAT names.
+pub const RELAYED_TOLD_MAX: usize = 4;
+/// Bytes of the name of a host's kernel.
+pub const KERNEL_BYTES_MAX: usize = 64;
 /// While a peer is reached through another node, a direct connection is tried this often.
 pub const DIRECT_AGAIN: Duration = Duration::from_secs(5);
 /// Relays that are tried at once: this many members nearby, and one of the others.

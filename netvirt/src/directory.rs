@@ -36,6 +36,38 @@ impl Endpoint {
     }
 }
 
+/// The hardware address behind which all other networks are. No machine and no gateway has it.
+pub const ROUTER: Mac = Mac([0x02, 0, 1, 0, 0, 0]);
+
+/// The networks to which one has routes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Routes {
+    /// Their subnets.
+    pub subnets: Vec<Subnet>,
+    /// Their endpoints by address.
+    pub endpoints: BTreeMap<IpAddr, Distant>,
+}
+
+impl Routes {
+    /// Whether a route leads to an address.
+    pub fn lead_to(&self, address: IpAddr) -> bool {
+        self.subnets.iter().any(|subnet| subnet.contains(address))
+    }
+}
+
+/// An endpoint of another network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Distant {
+    /// That network.
+    pub vni: Vni,
+    /// Its hardware address there.
+    pub mac: Mac,
+    /// The node that owns it.
+    pub node: NodeId,
+    /// The epoch of its placement there.
+    pub epoch: u64,
+}
+
 /// Why a list of endpoints was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Refused {
@@ -84,6 +116,10 @@ pub struct Network {
     pub tenant: Tenant,
     /// Addresses of services. The gateway of each node has them, and leads them to machines.
     pub services: BTreeSet<IpAddr>,
+    /// Its routes to other networks.
+    pub routes: Routes,
+    /// The interface of hosts at which its machines are, if it is on a LAN instead of the overlay.
+    pub lan: Option<String>,
     /// The revision of the ledger view from which the endpoints are.
     revision: u64,
     endpoints: BTreeMap<Mac, Endpoint>,
@@ -95,8 +131,8 @@ pub struct Network {
 impl Network {
     /// A network without machines.
     pub fn new(vni: Vni, tenant: Tenant, subnets: Vec<Subnet>, mtu: u16) -> Self {
-        let (services, endpoints, owners, nodes) = Default::default();
-        Network { vni, tenant, subnets, mtu, services, revision: 0, endpoints, owners, nodes }
+        let (services, routes, lan, endpoints, owners, nodes) = Default::default();
+        Network { vni, tenant, subnets, mtu, services, routes, lan, revision: 0, endpoints, owners, nodes }
     }
 
     /// The hardware address of its gateway.
@@ -132,6 +168,7 @@ impl Network {
         for endpoint in endpoints {
             next.add(endpoint)?;
         }
+        (next.routes, next.lan) = (std::mem::take(&mut self.routes), self.lan.take());
         *self = next;
         Ok(true)
     }

@@ -5,6 +5,9 @@
 //! the sending machine, in the epoch that the frame carries. The exception is a frame forwarded after a machine that moved:
 //! the target's former node may send it, and is trusted to have checked it. Between machines of one node the bridge
 //! forwards frames by itself; the rules of its ports enforce the same.
+//!
+//! A packet for another network leaves the gateway towards [`ROUTER`], and enters that network from there, on the node of its
+//! target. Both checks go by its IP address then.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -12,7 +15,7 @@ use fabric::ids::NodeId;
 use fabric::model::Mac;
 
 use crate::answers;
-use crate::directory::{Endpoint, Network};
+use crate::directory::{Distant, Endpoint, Network, ROUTER};
 use crate::drops::Reason;
 use crate::frame::{Arp, Discovery, Frame, Ip, Message, Packet};
 
@@ -25,6 +28,8 @@ pub enum Ingress {
     To(NodeId),
     /// To every other node that has machines in the network, within the sender's rate limit.
     All(Vec<NodeId>),
+    /// To an endpoint of another network, from a sender of this epoch.
+    Routed(Distant, u64),
     /// Not to another node: its target is on this one, where the bridge delivers it.
     Here,
     /// Nowhere: it is dropped.
@@ -56,6 +61,9 @@ pub struct Sent {
 /// Decides where a frame from a machine of this node goes.
 pub fn ingress(network: &Network, me: NodeId, bytes: &[u8]) -> Ingress {
     let Ok(frame) = Frame::parse(bytes) else { return Ingress::Drop(Reason::Malformed) };
+    if frame.target == ROUTER && matches!(frame.packet, Packet::Ip(Ip { message: Message::Data, .. })) {
+        return route(network, me, &frame).unwrap_or_else(Ingress::Drop);
+    }
     if frame.source == network.gateway() {
         return from_gateway(network, me, &frame);
     }
@@ -83,14 +91,39 @@ pub fn ingress(network: &Network, me: NodeId, bytes: &[u8]) -> Ingress {
     }
 }
 
+/// A packet for another network. It comes from the gateway, or with its sender's own hardware address if a service leads it there.
+fn route(network: &Network, me: NodeId, frame: &Frame<'_>) -> Result<Ingress, Reason> {
+    let Packet::Ip(ip) = frame.packet else { return Err(Reason::Protocol) };
+    let sender = network.owner_of(ip.source).filter(|sender| sender.node == me).ok_or(Reason::NotOwner)?;
+    if ![sender.mac, network.gateway()].contains(&frame.source) {
+        return Err(Reason::SpoofedAddress);
+    }
+    let target = network.routes.endpoints.get(&ip.target).ok_or(Reason::UnknownTarget)?;
+    Ok(Ingress::Routed(*target, sender.epoch))
+}
+
+/// Checks a packet from another network.
+fn routed(network: &Network, me: NodeId, sent: Sent, frame: &Frame<'_>) -> Result<(), Reason> {
+    let Packet::Ip(ip @ Ip { message: Message::Data, .. }) = frame.packet else { return Err(Reason::Protocol) };
+    let sender = network.routes.endpoints.get(&ip.source).filter(|sender| sender.node == sent.by && !sent.forwarded);
+    if sender.ok_or(Reason::NotOwner)?.epoch != sent.epoch {
+        return Err(Reason::StaleEpoch);
+    }
+    let target = network.endpoint(frame.target).filter(|target| target.addresses.contains(&ip.target));
+    if target.ok_or(Reason::UnknownTarget)?.node == me { Ok(()) } else { Err(Reason::NotHere) }
+}
+
 /// The gateway of each node speaks only to the machines there, and no machine may use its hardware address. But it leads
 /// connections of machines here to those of a service on other nodes, so it is told the hardware addresses of these.
 fn from_gateway(network: &Network, me: NodeId, frame: &Frame<'_>) -> Ingress {
-    let elsewhere = |address: IpAddr| network.owner_of(address).filter(|owner| owner.node != me);
+    let elsewhere = |address: IpAddr| {
+        let owner = network.owner_of(address).filter(|owner| owner.node != me).map(|owner| owner.mac);
+        owner.or_else(|| network.routes.lead_to(address).then_some(ROUTER))
+    };
     answered(match frame.packet {
         Packet::Arp(arp) if arp.asks => {
             let owner = elsewhere(arp.target_ip.into());
-            owner.map(|owner| answers::arp((arp.sender, arp.sender_ip), arp.target_ip, owner.mac))
+            owner.map(|owner| answers::arp((arp.sender, arp.sender_ip), arp.target_ip, owner))
         }
         Packet::Ip(Ip {
             source: IpAddr::V6(asker),
@@ -98,7 +131,7 @@ fn from_gateway(network: &Network, me: NodeId, frame: &Frame<'_>) -> Ingress {
             ..
         }) => {
             let owner = elsewhere(target.into());
-            owner.map(|owner| answers::neighbor((frame.source, asker), target, owner.mac))
+            owner.map(|owner| answers::neighbor((frame.source, asker), target, owner))
         }
         _ => None,
     })
@@ -222,6 +255,9 @@ fn is_free_link_local(network: &Network, source: IpAddr) -> bool {
 /// Decides where a frame of `length` bytes from another node goes; `head` is its beginning.
 pub fn egress(network: &Network, me: NodeId, sent: Sent, head: &[u8], length: usize) -> Egress {
     let Ok(frame) = Frame::parse_head(head, length) else { return Egress::Drop(Reason::Malformed) };
+    if frame.source == ROUTER {
+        return routed(network, me, sent, &frame).map_or_else(Egress::Drop, |()| Egress::Deliver);
+    }
     let target = network.endpoint(frame.target);
     if let Err(reason) = check_sender(network, sent, target, &frame) {
         return Egress::Drop(reason);

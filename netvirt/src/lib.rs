@@ -24,5 +24,6 @@ pub mod superframe;
 pub mod switch;
 pub mod tap;
 pub mod vnet;
+pub mod vpn;
 
 pub use proxy::{Proxy, ProxyError};

@@ -24,6 +24,8 @@ const FLAGS: libc::c_int = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR 
 /// Frames that the kernel queues. Each may have 64 KiB, and a long queue adds noticeable delay; but a packet of 64 KiB that
 /// its sender has fragmented is 47 frames at once.
 const QUEUE_FRAMES: libc::c_int = 128;
+/// The same where each frame is one packet.
+const PLAIN_QUEUE_FRAMES: libc::c_int = 1_000;
 /// Accept open checksums of TCP and UDP, and trains of TCP segments over IPv4 and IPv6, with ECN (`TUN_F_*`).
 const OFFLOADS: libc::c_uint = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
 
@@ -76,6 +78,18 @@ impl Tap {
     /// When the name is invalid, the kernel refuses for lack of `CAP_NET_ADMIN`, there is no `/dev/net/tun`, or a device of
     /// that name is in use.
     pub fn open(name: &str) -> io::Result<Self> {
+        Self::with(name, OFFLOADS, QUEUE_FRAMES)
+    }
+
+    /// The same for a device whose frames are finished packets: the kernel cuts trains, and computes checksums.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn open_plain(name: &str) -> io::Result<Self> {
+        Self::with(name, 0, PLAIN_QUEUE_FRAMES)
+    }
+
+    fn with(name: &str, offloads: libc::c_uint, queue_frames: libc::c_int) -> io::Result<Self> {
         if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(['/', '\0', '%', ' ']) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{name:?} is no name of an interface")));
         }
@@ -92,9 +106,9 @@ impl Tap {
         // SAFETY: `TUNSETVNETLE` takes the address of an int, and `TUNSETOFFLOAD` a number.
         unsafe {
             ask::tunsetvnetle(fd, &1)?;
-            ask::tunsetoffload(fd, OFFLOADS.into())?;
+            ask::tunsetoffload(fd, offloads.into())?;
         }
-        request.ifr_ifru.ifru_mtu = QUEUE_FRAMES; // an int like the queue's length: the fields of the union share their place
+        request.ifr_ifru.ifru_mtu = queue_frames; // an int like the queue's length: the fields of the union share their place
         let socket = socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
         // SAFETY: `SIOCSIFTXQLEN` takes the address of an `ifreq`, which names the device.
         unsafe { ask::siocsiftxqlen(socket.as_raw_fd(), &request) }?;

@@ -679,7 +679,7 @@ impl CommandV1 {
             CommandV1::Door { .. } | CommandV1::Secret(_) => 3,
             CommandV1::Setting(ask) => ask.needs_level(),
             CommandV1::Trouble(_) | CommandV1::Access(_) | CommandV1::Deploy(_) | CommandV1::Wall(_) => 4,
-            CommandV1::Policy(_) => 4,
+            CommandV1::Policy(_) | CommandV1::CreateToken { role: Role::Witness, .. } => 4,
             CommandV1::CreateMachine { spec, .. } if spec.publish.len() > PUBLISH_MAX_OF_LEVEL_2 => {
                 spec.options.needs_level().max(3)
             }

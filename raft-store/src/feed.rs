@@ -5,18 +5,16 @@
 //! proves nothing: before the node stops or deletes it, it makes a linearizable read.
 
 mod doors;
+mod networks;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::IpAddr;
 
 use bytes::Bytes;
 use fabric::extension::{self, Extensible, ExtensionV1};
 use fabric::ids::{ClusterId, Digest, MachineId, NodeId, VolumeId};
-use fabric::model::{
-    Desired, Labels, MachineRecord, Name, NetworkRecord, NodeRecord, PortKind, Publish, TenantBounds, Vni, VolumeRecord,
-};
+use fabric::model::{Desired, MachineRecord, Name, NodeRecord, PortKind, Publish, TenantBounds, Vni, VolumeRecord};
 use fabric::records;
 use fabric::seams::Disk;
 use fabric::wire::{self, HEADER_BYTES, Record, WireError};
@@ -27,8 +25,8 @@ use crate::limits::FEATURE_LEVEL;
 use crate::snapshot::{self, SnapshotEnd};
 use crate::state::{Settings, State};
 
-use self::services::ServedServicesV1;
 pub use doors::{Doors, Lead, LeadV1, LoginV1};
+pub use networks::{Further, FurtherV1, Neighbour, NeighbourV1, NetworkView};
 pub use services::{Served, ServedV1};
 
 /// File with the newest view.
@@ -46,68 +44,6 @@ pub struct LedgerMemberV1 {
 }
 /// Current version of a member.
 pub type LedgerMember = LedgerMemberV1;
-
-/// A machine with an owner, as the other machines in one of its networks see it.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct NeighbourV1 {
-    /// The machine.
-    pub machine: MachineId,
-    /// Its name, unique within the network's tenant.
-    pub name: Name,
-    /// Its labels, which firewalls and services use.
-    pub labels: Labels,
-    /// Its addresses in the network.
-    pub addresses: Vec<IpAddr>,
-    /// Its owner.
-    pub node: NodeId,
-    /// The owner's epoch.
-    pub epoch: u64,
-    /// The former owner, until the present one runs the machine.
-    pub previous: Option<NodeId>,
-    /// Whether it is to run and its owner has reported that it does.
-    pub runs: bool,
-}
-/// Current version of a neighbour.
-pub type Neighbour = NeighbourV1;
-
-/// A network with those of its machines that have an owner, and the services that have addresses in it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NetworkView {
-    /// Its record.
-    pub network: NetworkRecord,
-    /// These machines, in order of their ids.
-    pub neighbours: Vec<Neighbour>,
-    /// These services, in order.
-    pub services: Vec<Served>,
-}
-
-impl NetworkView {
-    /// The network in a state; none when no network has this number.
-    pub fn of(state: &State, vni: Vni) -> Option<Self> {
-        let network = state.networks.get(&vni)?.clone();
-        let neighbours = state.members_of(vni).filter_map(|(machine, interface)| {
-            let placement = machine.placement.as_ref()?;
-            Some(Neighbour {
-                machine: machine.id,
-                name: machine.name.clone(),
-                labels: machine.spec.labels.clone(),
-                addresses: interface.addresses.clone(),
-                node: placement.node,
-                epoch: placement.epoch,
-                previous: placement.previous.map(|previous| previous.node),
-                runs: machine.desired == Desired::Running && placement.confirmed && !state.is_leaving(machine.id),
-            })
-        });
-        Some(NetworkView { neighbours: neighbours.collect(), services: services::served(state, &network), network })
-    }
-}
-
-/// Neighbours in one network, at most as many as fit into a frame.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NeighboursV1(Vec<NeighbourV1>);
-
-/// Number of neighbours in a frame. Each has at most `LABELS_MAX` labels of some hundred bytes, so that they fit.
-const NEIGHBOURS_PER_FRAME: usize = 256;
 
 /// A port on which every node listens, and the machine to which it leads.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
@@ -189,8 +125,10 @@ pub struct Mine {
     pub volumes: Vec<VolumeRecord>,
     /// The bounds of those tenants of its machines that have any.
     pub bounds: BTreeMap<Name, TenantBounds>,
-    /// Voters and standbys.
+    /// Voters and standbys, without witnesses.
     pub members: Vec<LedgerMember>,
+    /// Witnesses that vote.
+    pub witnesses: Vec<NodeId>,
 }
 
 /// The first frame of a view: everything but machines, networks, ports and volumes.
@@ -207,6 +145,10 @@ pub(crate) struct MineHeadV1 {
     published: u32,
 }
 
+/// The witnesses that vote.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub(crate) struct WitnessesV1(Vec<NodeId>);
+
 /// A view on disk: its frames, and the state that it is from.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SavedViewV1 {
@@ -220,7 +162,7 @@ pub(crate) struct SavedViewV1 {
 records!(
     MineHeadV1 = (161, 1),
     SavedViewV1 = (162, 1),
-    NeighboursV1 = (163, 1),
+    WitnessesV1 = (593, 1),
     PublishedPortsV1 = (164, 1),
     PublishedUdpPortsV1 = (167, 1),
     PublishedProxyPortsV1 = (168, 1),
@@ -230,7 +172,8 @@ impl Mine {
     /// Makes a node's view from a state that has applied the log up to `at`.
     pub(crate) fn of(state: &State, node: NodeId, at: (u64, u64), members: Vec<LedgerMember>) -> Self {
         let machines: Vec<_> = state.machines_on(node).chain(state.machines_reserved_on(node)).cloned().collect();
-        let vnis: BTreeSet<Vni> = machines.iter().flat_map(|m| &m.interfaces).map(|interface| interface.vni).collect();
+        let vnis = machines.iter().flat_map(|m| &m.interfaces).map(|interface| interface.vni);
+        let vnis: BTreeSet<Vni> = vnis.chain(networks::of_clients(state, node)).collect();
         let tenants: BTreeSet<&Name> = machines.iter().map(|machine| &machine.tenant).collect();
         let bounds = tenants.into_iter().filter_map(|tenant| Some((tenant.clone(), state.bounds_of(tenant)?)));
         Mine {
@@ -247,6 +190,7 @@ impl Mine {
             volumes: volumes(state, node, &machines),
             machines,
             members,
+            witnesses: Vec::new(),
         }
     }
 
@@ -266,12 +210,9 @@ impl Mine {
         for machine in &self.machines {
             out.extend_from_slice(&extension::encode(machine));
         }
-        for NetworkView { network, neighbours, services } in &self.networks {
-            out.extend_from_slice(&wire::encode(network));
-            for some in neighbours.chunks(NEIGHBOURS_PER_FRAME) {
-                out.extend_from_slice(&wire::encode(&NeighboursV1(some.to_vec())));
-            }
-            services::encode(services).for_each(|frame| out.extend(frame));
+        self.networks.iter().for_each(|network| network.encode(&mut out));
+        if !self.witnesses.is_empty() {
+            out.extend(wire::encode(&WitnessesV1(self.witnesses.clone())));
         }
         let kinds = self.published.chunk_by(|one, next| one.kind == next.kind);
         for some in kinds.flat_map(|ports| ports.chunks(PORTS_PER_FRAME)) {
@@ -301,21 +242,15 @@ impl Mine {
         }
         let (mut machines, mut networks) = (Vec::<MachineRecord>::new(), Vec::<NetworkView>::new());
         let (mut published, mut volumes, mut bounds) = (Vec::new(), Vec::new(), Vec::<TenantBounds>::new());
+        let mut witnesses = Vec::new();
         for frame in frames {
             let frame = frame?;
-            match wire::verify(frame)?.0.kind {
-                NetworkRecord::TYPE => {
-                    let (network, neighbours, services) = (wire::decode(frame)?, vec![], vec![]);
-                    networks.push(NetworkView { network, neighbours, services });
-                }
-                NeighboursV1::TYPE => {
-                    let NeighboursV1(some) = wire::decode(frame)?;
-                    networks.last_mut().ok_or(WireError::Body)?.neighbours.extend(some);
-                }
-                ServedServicesV1::TYPE => {
-                    let ServedServicesV1(some) = wire::decode(frame)?;
-                    networks.last_mut().ok_or(WireError::Body)?.services.extend(some);
-                }
+            let kind = wire::verify(frame)?.0.kind;
+            if networks::take(&mut networks, kind, frame)? {
+                continue;
+            }
+            match kind {
+                WitnessesV1::TYPE => witnesses = wire::decode::<WitnessesV1>(frame)?.0,
                 PublishedPortsV1::TYPE => published.extend(wire::decode::<PublishedPortsV1>(frame)?.0),
                 PublishedUdpPortsV1::TYPE => {
                     let PublishedUdpPortsV1(some) = wire::decode(frame)?;
@@ -353,6 +288,7 @@ impl Mine {
             volumes,
             bounds: bounds.into_iter().map(|bounds| (bounds.tenant.clone(), bounds)).collect(),
             members: head.members,
+            witnesses,
         })
     }
 

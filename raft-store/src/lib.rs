@@ -17,5 +17,6 @@ mod time;
 mod tuning;
 mod types;
 pub mod voters;
+mod witness;
 
 pub use fabric::codes;

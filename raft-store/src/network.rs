@@ -15,6 +15,7 @@ use fabric::limits::CHUNK_BYTES;
 use fabric::model::Role;
 use fabric::rpc::{CallError, Kind, Peer, Refusal, Rpc};
 use fabric::wire::{self, Record, WireError};
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
@@ -29,9 +30,12 @@ use crate::codec::{
     VoteAnswerV1, VoteRequestV1, VoteV1,
 };
 use crate::pace::clock::Pace;
-use crate::store::{Halt, Raft};
+use crate::snapshot::CaKeys;
+use crate::state::State;
+use crate::store::{Raft, Shared, encode_state};
 use crate::tuning::{APPEND_TIMEOUT, LATEST_ANSWER, SNAPSHOT_BYTES_MAX, SNAPSHOT_PAUSE};
 use crate::types::{Member, Snapshot, SnapshotData, TC, Vote, stands_in_its_epoch};
+use crate::witness::{self, Keys};
 
 /// Entries or a heartbeat for a follower.
 pub(crate) const APPEND: Kind = 100;
@@ -49,19 +53,21 @@ pub(crate) struct Network {
     me: NodeId,
     rpc: Arc<dyn Rpc>,
     pace: Arc<Pace>,
+    shared: Arc<Shared>,
 }
 
 impl Network {
-    pub(crate) fn new(me: NodeId, rpc: Arc<dyn Rpc>, pace: Arc<Pace>) -> Self {
-        Network { me, rpc, pace }
+    pub(crate) fn new(me: NodeId, rpc: Arc<dyn Rpc>, pace: Arc<Pace>, shared: Arc<Shared>) -> Self {
+        Network { me, rpc, pace, shared }
     }
 }
 
 impl RaftNetworkFactory<TC> for Network {
     type Network = Client;
 
-    async fn new_client(&mut self, target: Member, _address: &String) -> Client {
-        Client { me: self.me, target: target.0, rpc: self.rpc.clone(), pace: self.pace.clone() }
+    async fn new_client(&mut self, target: Member, address: &String) -> Client {
+        let (rpc, pace, shared) = (self.rpc.clone(), self.pace.clone(), self.shared.clone());
+        Client { me: self.me, target: target.0, is_marked: address == witness::MARK, rpc, pace, shared }
     }
 }
 
@@ -69,11 +75,29 @@ impl RaftNetworkFactory<TC> for Network {
 pub(crate) struct Client {
     me: NodeId,
     target: NodeId,
+    /// The list of members has the peer as a witness.
+    is_marked: bool,
     rpc: Arc<dyn Rpc>,
     pace: Arc<Pace>,
+    shared: Arc<Shared>,
 }
 
 impl Client {
+    /// Whether the peer must not read the ledger. The state counts, too: a witness that leads could change the list of members.
+    fn is_for_witness(&self) -> bool {
+        self.is_marked || self.shared.read().state.nodes.get(&self.target).is_some_and(|node| node.role != Role::Voter)
+    }
+
+    /// An append as the peer may get it. The commands of a witness's own log are encrypted already.
+    fn fit(&self, mut append: AppendV1) -> Result<AppendV1, RPCError<TC>> {
+        if append.entries.iter().any(witness::is_plain) && self.is_for_witness() {
+            let keys = Keys::of(&self.shared.read().state);
+            let sealed = append.entries.iter_mut().try_for_each(|entry| keys.seal(entry));
+            sealed.ok_or_else(|| Unreachable::from_string("this node has no key for a witness yet"))?;
+        }
+        Ok(append)
+    }
+
     async fn ask<T: Record>(
         &self,
         action: RPCTypes,
@@ -132,7 +156,13 @@ impl Client {
     }
 
     async fn send_snapshot(&self, vote: &Vote, snapshot: &Snapshot, timeout: Duration) -> Result<Vote, RPCError<TC>> {
-        let data = &snapshot.snapshot;
+        if self.shared.is_blind() {
+            return Err(Unreachable::from_string("a witness has no records to send").into());
+        }
+        let data = &match self.is_for_witness() {
+            true => encode_state(&State::default(), CaKeys::Without).await,
+            false => snapshot.snapshot.clone(),
+        };
         let mut part = SnapshotPartV1 {
             vote: vote.into(),
             meta: SnapshotMetaV1::from(&snapshot.meta),
@@ -187,7 +217,7 @@ impl RaftNetworkV2<TC> for Client {
     ) -> Result<AppendEntriesResponse<TC>, RPCError<TC>> {
         // openraft gives every append the time-out of a heartbeat, but an append with entries waits for the follower's
         // disk.
-        let (action, append) = (RPCTypes::AppendEntries, AppendV1::from(&request));
+        let (action, append) = (RPCTypes::AppendEntries, self.fit(AppendV1::from(&request))?);
         let bytes = match request.entries.is_empty() {
             true => self.ask_soon(action, APPEND, &append, &option).await?,
             false => self.ask(action, APPEND, &append, self.pace.stretched(APPEND_TIMEOUT)).await?,
@@ -254,7 +284,7 @@ struct Receiving {
 /// Serves Raft's messages to this node.
 pub(crate) struct Server {
     raft: Raft,
-    halt: Halt,
+    shared: Arc<Shared>,
     /// See `Store::vote_waits`.
     vote_waits: Arc<AtomicBool>,
     receiving: Mutex<Option<Receiving>>,
@@ -276,23 +306,46 @@ fn check_speaker(peer: Peer, speaks_for: NodeId) -> Result<(), Refusal> {
 }
 
 impl Server {
-    pub(crate) fn new(raft: Raft, halt: Halt, vote_waits: Arc<AtomicBool>) -> Self {
-        Server { raft, halt, vote_waits, receiving: Mutex::default() }
+    pub(crate) fn new(raft: Raft, shared: Arc<Shared>, vote_waits: Arc<AtomicBool>) -> Self {
+        Server { raft, shared, vote_waits, receiving: Mutex::default() }
+    }
+
+    /// Like [`check_speaker`], but a witness among the members may speak, too.
+    fn check_member(&self, peer: Peer, speaks_for: NodeId) -> Result<(), Refusal> {
+        let is_witness =
+            || witness::is_marked(self.raft.server_metrics().borrow_watched().membership_config.membership(), peer.id);
+        let role = if peer.role != Role::Voter && is_witness() { Role::Voter } else { peer.role };
+        check_speaker(Peer { role, ..peer }, speaks_for)
+    }
+
+    /// Decrypts the commands of an append, unless this node is a witness. A witness neither takes nor sends plain ones.
+    fn open(&self, peer: Peer, append: &mut AppendV1) -> Result<(), Refusal> {
+        let is_blind = self.shared.is_blind();
+        if (is_blind || peer.role != Role::Voter) && append.entries.iter().any(witness::is_plain) {
+            return Err(refuse("denied", "the commands of a witness are encrypted"));
+        }
+        if is_blind || !append.entries.iter().any(witness::is_sealed) {
+            return Ok(());
+        }
+        let keys = Keys::of(&self.shared.read().state);
+        let opened = append.entries.iter_mut().try_for_each(|entry| keys.open(entry));
+        opened.ok_or_else(|| refuse("denied", "this node cannot decrypt the commands"))
     }
 
     /// openraft only returns errors that have ended it. This is the first place that notices its end, which may be a
     /// panic that is reported nowhere else.
     fn halted(&self, error: RaftError<TC>) -> Refusal {
         if let RaftError::Fatal(fatal) = &error {
-            self.halt.ended(fatal);
+            self.shared.halt.ended(fatal);
         }
         refuse("halted", error)
     }
 
     /// Appends; the answer also says whether `peer` was heard as the leader.
     pub(crate) async fn append(&self, peer: Peer, body: &[u8]) -> Result<(Vec<u8>, bool), Refusal> {
-        let request: AppendV1 = wire::decode(body).map_err(|error| refuse("invalid", error))?;
-        check_speaker(peer, request.vote.node)?;
+        let mut request: AppendV1 = wire::decode(body).map_err(|error| refuse("invalid", error))?;
+        self.check_member(peer, request.vote.node)?;
+        self.open(peer, &mut request)?;
         let request = AppendEntriesRequest::try_from(request).map_err(|error| refuse("invalid", error))?;
         let answer = self.raft.append_entries(request).await.map_err(|error| self.halted(error))?;
         let answer = AppendAnswerV1::from(answer);
@@ -303,7 +356,7 @@ impl Server {
     /// Votes or, for a pre-vote, answers how it would vote.
     pub(crate) async fn vote(&self, peer: Peer, body: &[u8], pre: bool) -> Result<Vec<u8>, Refusal> {
         let request: VoteRequestV1 = wire::decode(body).map_err(|error| refuse("invalid", error))?;
-        check_speaker(peer, request.vote.node)?;
+        self.check_member(peer, request.vote.node)?;
         if !stands_in_its_epoch(request.vote.term, request.last.map(|last| last.term)) {
             return Err(refuse("outdated", "the ledger was rebuilt, and the candidate has the one of before"));
         }
@@ -322,7 +375,7 @@ impl Server {
     /// Becomes a candidate because the leader hands over leadership.
     pub(crate) async fn transfer(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let request: TransferV1 = wire::decode(body).map_err(|error| refuse("invalid", error))?;
-        check_speaker(peer, request.from.node)?;
+        self.check_member(peer, request.from.node)?;
         let answer = self.raft.handle_transfer_leader(request.into()).await.map_err(|error| refuse("halted", error))?;
         Ok(wire::encode(&TransferAnswerV1::from(answer)))
     }

@@ -55,6 +55,8 @@ pub(crate) const ELECTION_MIN: Duration = Duration::from_millis(200);
 pub(crate) const ELECTION_MAX: Duration = Duration::from_millis(350);
 /// Once a follower has not heard its leader for this long, it begins to check its election time-out.
 pub(crate) const LEADER_SILENT: Duration = Duration::from_millis(200);
+/// The same for a witness. It stands for election only to bring its log to a voter that lacks entries, so others go first.
+pub(crate) const WITNESS_WAITS: Duration = Duration::from_millis(1_500);
 /// A leader that does not hear a quorum repeatedly stops its heartbeats for this long. Otherwise a leader that can send
 /// but not receive would keep its followers from electing another.
 pub(crate) const QUORUM_LOSS_QUIET: Duration = Duration::from_millis(1_000);

@@ -86,6 +86,22 @@ pub fn target(nodes: usize, config: &Config) -> usize {
     target.min(config.voters_max)
 }
 
+/// Makes one witness a candidate if there are exactly two other ones, since only then its vote lets the cluster tolerate a
+/// failure. Other witnesses that vote count until they are replaced.
+pub fn seat_witness(membership: &Membership, nodes: &mut [Candidate]) {
+    let votes = |node: &Candidate| membership.voters.contains(&node.id);
+    let counts = |node: &&Candidate| node.role == Role::Voter && !node.leaving && (node.alive || votes(node));
+    let is_needed = nodes.iter().filter(counts).count() == 2;
+    let witnesses = nodes.iter().filter(|node| is_needed && node.role == Role::Witness && !node.leaving);
+    let chosen =
+        witnesses.min_by_key(|node| (!node.alive, !votes(node), node.admitted_ms, node.id)).map(|node| node.id);
+    for node in nodes.iter_mut().filter(|node| node.role == Role::Witness) {
+        if Some(node.id) == chosen || votes(node) {
+            (node.role, node.leaving) = (Role::Voter, Some(node.id) != chosen);
+        }
+    }
+}
+
 /// The next change, if one is due.
 pub fn plan(membership: &Membership, nodes: &[Candidate], config: &Config) -> Option<Change> {
     let planner = Planner::new(membership, nodes, config);
@@ -281,7 +297,7 @@ pub fn tolerance(voters: &[(String, bool)], nodes: usize) -> Tolerance {
             let advice = match (down.is_empty(), nodes) {
                 (false, _) => format!("bring {} back", names(&down, "and")),
                 (true, 0..=1) => "add two nodes".into(),
-                (true, 2) => "add a third node".into(),
+                (true, 2) => "add a third node, or a witness".into(),
                 (true, _) => "more voters are on their way".into(),
             };
             format!("losing {} stops writes: {advice}", names(&up, "or"))

@@ -249,6 +249,8 @@ pub enum Action {
     Slow(HostId, HostId, u64),
     /// Drops packets from the first host of each pair to the second, until the next [`Action::Heal`].
     Cut(Vec<(HostId, HostId)>),
+    /// Puts a host behind NAT for good. Only scripts do that.
+    Hide(HostId),
     /// Ends cuts and slow links.
     Heal,
     /// Cuts a host's power, and restores it after so many microseconds.

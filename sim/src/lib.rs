@@ -28,6 +28,7 @@ pub mod ports;
 pub mod power;
 pub mod random;
 pub mod report;
+mod routers;
 pub mod scenario;
 pub mod software;
 pub mod switches;

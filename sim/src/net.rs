@@ -25,6 +25,7 @@ use crate::ids::HostId;
 use crate::limits::{PACKET_BYTES_MAX, PACKETS_TO_SOCKET_MAX, QUANTUM_US};
 use crate::power::Supply;
 use crate::report::tally;
+use crate::routers::Routers;
 use crate::trace::{Fate, Trace};
 
 /// First port given to a socket that asks for any port.
@@ -99,6 +100,7 @@ struct Links {
     /// Time at which a host's uplink has sent all its packets.
     uplink_free_us: BTreeMap<HostId, u64>,
     ports: BTreeMap<SocketAddr, Port>,
+    routers: Routers,
     sent: u64,
     counts: Counts,
     rng: StdRng,
@@ -130,6 +132,7 @@ impl Net {
             faded: BTreeMap::new(),
             uplink_free_us: BTreeMap::new(),
             ports: BTreeMap::new(),
+            routers: Routers::default(),
             sent: 0,
             counts: Counts::default(),
             rng,
@@ -155,6 +158,11 @@ impl Net {
             "a packet that arrives in the step it was sent in breaks replay"
         );
         self.links().weather = weather;
+    }
+
+    /// Puts a host behind NAT for good.
+    pub fn hide(&self, host: HostId) {
+        self.links().routers.hide(address(host));
     }
 
     /// Drops all packets to and from a host.
@@ -200,6 +208,8 @@ impl Net {
 impl Links {
     fn send(&mut self, now_us: u64, from: (HostId, SocketAddr), transmit: &Transmit<'_>) {
         let (host, source) = from;
+        let Some((source, destination)) = self.routers.pass(now_us, source, transmit.destination) else { return };
+        let transmit = &Transmit { destination, ..transmit.clone() };
         let Some(to) = host_of(transmit.destination.ip()) else { return };
         let fate = self.fate(now_us, host, to, transmit);
         self.trace.packet(now_us, host, to, fate, transmit.contents);

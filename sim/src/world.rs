@@ -335,6 +335,7 @@ impl World {
         match action {
             Action::Weather(weather) => self.around.net.set_weather(weather.clone()),
             Action::Slow(from, to, extra_us) => self.around.net.slow(*from, *to, *extra_us),
+            Action::Hide(host) => self.around.net.hide(*host),
             Action::Heal => self.around.net.heal(),
             Action::Cut(pairs) => {
                 pairs.iter().for_each(|(from, to)| self.around.net.cut(*from, *to));

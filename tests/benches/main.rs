@@ -22,6 +22,7 @@ mod nodes;
 mod overlay;
 mod peers;
 mod pool;
+mod reach;
 mod simulator;
 mod slow;
 mod tenants;
@@ -83,6 +84,7 @@ const MEASURES: &[(&str, Measure)] = &[
     ("simulator", simulator::runs),
     ("crowd", simulator::crowd),
     ("overlay", overlay::rows),
+    ("reach", reach::rows),
 ];
 
 /// Path of the committed results in the repository.

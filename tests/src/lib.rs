@@ -20,10 +20,13 @@ pub mod outside;
 pub mod poll;
 pub mod postgres;
 pub mod project;
+pub mod reaching;
 pub mod registry;
 pub mod report;
+pub mod routers;
 pub mod runtimes;
 pub mod tenants;
+pub mod vpn;
 pub mod web;
 
 pub use cluster::{Cluster, Reply, smartnode};

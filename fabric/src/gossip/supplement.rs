@@ -1,9 +1,9 @@
 //! The supplement: what a node tells all others beside its state, which has no room for later fields. It lists the
 //! node's machines that run and are not ready to serve, so that services and published ports prefer other machines;
-//! says how much the tasks of its host wait; and names the node's machines and volumes that have problems.
+//! says how much the tasks of its host wait; names the node's machines and volumes that have problems; and has facts of its host.
 //!
 //! Pure. Nodes of earlier versions pass it on unread. A node that has nothing to tell publishes none. A node without
-//! problems uses the first format, which every version reads.
+//! problems and facts uses the first format, which every version reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::statement::{StatementError, hex, unhex};
 use crate::identity::{NodeKey, verify_signature};
 use crate::ids::{MachineId, NodeId, VolumeId};
-use crate::model::{Ailing, Pressure};
+use crate::limits::{ANCHORS_MAX, KERNEL_BYTES_MAX, RELAYED_TOLD_MAX};
+use crate::model::{Ailing, Hidden, HostFacts, Pressure};
 use crate::wire::Record;
 use crate::{records, wire};
 
@@ -26,8 +27,8 @@ const UNREADY_MAX: usize = 64;
 const AILING_MACHINES_MAX: usize = 32;
 /// A supplement names at most this many volumes with problems.
 const AILING_VOLUMES_MAX: usize = 16;
-/// Largest statement: the machines and volumes, the key and signature, and the frames.
-const BYTES_MAX: usize = 16 * (UNREADY_MAX + AILING_MACHINES_MAX + AILING_VOLUMES_MAX) + 512;
+/// Largest statement: the machines and volumes, the facts of the host, the key and signature, and the frames.
+const BYTES_MAX: usize = 16 * (UNREADY_MAX + AILING_MACHINES_MAX + AILING_VOLUMES_MAX) + 1_024;
 
 /// Information that a node publishes in addition to its state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,6 +39,8 @@ pub struct Supplement {
     pub pressure: Option<Pressure>,
     /// Its machines and volumes with problems. Nodes of feature level 3 do not understand a supplement that has some.
     pub ailing: Ailing,
+    /// Facts of its host. The same holds for them.
+    pub host: HostFacts,
 }
 
 /// The supplement as it is sent, with the node's key and signature.
@@ -63,6 +66,7 @@ pub(super) struct SupplementV2 {
     volumes: Vec<VolumeId>,
     clock_ahead_ms: Option<i64>,
     certificate_ends_ms: Option<u64>,
+    host: HostFacts,
     /// Raw Ed25519 key of the node.
     public_key: [u8; 32],
     /// Over [`CONTEXT`] and the frame of this with an empty signature.
@@ -98,7 +102,7 @@ impl SupplementV2 {
 pub(super) fn seal(key: &NodeKey, sequence: u64, supplement: &Supplement) -> String {
     let unready = supplement.unready.iter().take(UNREADY_MAX).copied().collect();
     let (pressure, public_key, ailing) = (supplement.pressure, key.public_key(), &supplement.ailing);
-    if *ailing == Ailing::default() {
+    if *ailing == Ailing::default() && supplement.host == HostFacts::default() {
         let mut told = SupplementV1 { sequence, unready, pressure, public_key, signature: vec![] };
         told.signature = key.sign(&told.signed());
         return hex(&wire::encode(&told));
@@ -114,6 +118,7 @@ pub(super) fn seal(key: &NodeKey, sequence: u64, supplement: &Supplement) -> Str
         volumes: ailing.volumes.iter().take(AILING_VOLUMES_MAX).copied().collect(),
         clock_ahead_ms: ailing.clock_ahead_ms,
         certificate_ends_ms: ailing.certificate_ends_ms,
+        host: supplement.host.clone(),
         public_key,
         signature: vec![],
     };
@@ -131,19 +136,22 @@ fn open(node: NodeId, text: &str) -> Result<(u64, Supplement), StatementError> {
         let told: SupplementV1 = wire::decode(&frame)?;
         let is_signed = verify_signature(&told.public_key, &told.signed(), &told.signature);
         let (unready, pressure) = (told.unready.into_iter().collect(), told.pressure);
-        (told.sequence, told.public_key, is_signed, Supplement { unready, pressure, ailing: Ailing::default() })
+        (told.sequence, told.public_key, is_signed, Supplement { unready, pressure, ..Supplement::default() })
     } else {
         let told: SupplementV2 = wire::decode(&frame)?;
         let is_signed = verify_signature(&told.public_key, &told.signed(), &told.signature);
         let (ailing, pressure) = (told.ailing(), told.pressure);
-        let supplement = Supplement { unready: told.unready.into_iter().collect(), pressure, ailing };
+        let supplement = Supplement { unready: told.unready.into_iter().collect(), pressure, ailing, host: told.host };
         (told.sequence, told.public_key, is_signed, supplement)
     };
     if NodeId::of_public_key(&public_key) != node || !is_signed {
         return Err(StatementError::Forged);
     }
     let Pressure { cpu_percent, memory_percent, io_percent } = supplement.pressure.unwrap_or_default();
-    if cpu_percent.max(memory_percent).max(io_percent) > 100 {
+    let HostFacts { kernel, hidden, .. } = &supplement.host;
+    let is_long = |it: &Hidden| it.anchors.len() > ANCHORS_MAX || it.relayed.len() > RELAYED_TOLD_MAX;
+    let is_plain = kernel.len() <= KERNEL_BYTES_MAX && kernel.bytes().all(|byte| byte.is_ascii_graphic());
+    if cpu_percent.max(memory_percent).max(io_percent) > 100 || !is_plain || hidden.as_ref().is_some_and(is_long) {
         return Err(StatementError::Bounds);
     }
     Ok((sequence, supplement))
@@ -174,6 +182,16 @@ impl Supplements {
     /// A node's machines and volumes with problems; none when the node does not say so.
     pub fn ailing(&self, node: NodeId) -> Option<&Ailing> {
         Some(&self.0.get(&node)?.supplement.ailing)
+    }
+
+    /// The facts of a node's host; none when the node tells nothing.
+    pub fn host(&self, node: NodeId) -> Option<&HostFacts> {
+        Some(&self.0.get(&node)?.supplement.host)
+    }
+
+    /// The nodes that say that they are behind NAT.
+    pub fn hidden(&self) -> impl Iterator<Item = (NodeId, &Hidden)> {
+        self.0.iter().filter_map(|(node, held)| Some((*node, held.supplement.host.hidden.as_ref()?)))
     }
 
     /// Takes the supplement that is filed under `node` in its present generation; none means that the node publishes
@@ -266,6 +284,23 @@ mod tests {
         assert!(wire::decode::<SupplementV1>(&unhex(&well).unwrap()).is_ok());
         assert_eq!(heard.offer(a.id(), Some(&well)), Ok(true));
         assert_eq!(heard.ailing(a.id()), Some(&Ailing::default()));
+    }
+
+    #[test]
+    fn the_largest_facts_of_a_host_fit_and_other_text_than_a_kernels_is_refused() {
+        let (a, other) = (key(1), NodeId([2; 32]));
+        let (anchors, relayed) = (vec![other; ANCHORS_MAX], vec![(other, other); RELAYED_TOLD_MAX]);
+        let hidden = Hidden { address: "[2001:db8::1]:7420".parse().unwrap(), anchors, relayed };
+        let host =
+            HostFacts { kernel: "6".repeat(KERNEL_BYTES_MAX), is_reboot_due: true, hidden: Some(hidden.clone()) };
+        let (machines, volumes) = (0..99).map(|id| (MachineId([id; 16]), VolumeId([id; 16]))).unzip();
+        let ailing = Ailing { machines, volumes, ..Ailing::default() };
+        let mut full = Supplement { host, ailing, ..unready(&(0..=u8::MAX).collect::<Vec<_>>()) };
+        let mut heard = Supplements::default();
+        assert_eq!(heard.offer(a.id(), Some(&seal(&a, 1, &full))), Ok(true));
+        assert_eq!(heard.hidden().collect::<Vec<_>>(), [(a.id(), &hidden)]);
+        full.host.kernel = "\u{1b}[2J".into();
+        assert_eq!(heard.offer(a.id(), Some(&seal(&a, 2, &full))), Err(StatementError::Bounds));
     }
 
     #[test]

@@ -42,7 +42,7 @@ pub(crate) fn server_name(node: NodeId) -> String {
 pub(super) fn role_name(role: Role) -> String {
     match role {
         Role::Voter => "voter.role.smartnode".into(),
-        Role::Worker => "worker.role.smartnode".into(),
+        Role::Worker | Role::Witness => "worker.role.smartnode".into(),
     }
 }
 

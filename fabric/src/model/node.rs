@@ -33,6 +33,8 @@ pub enum Role {
     Voter,
     /// Runs machines and never votes; its root socket has the rights of that node alone.
     Worker,
+    /// Of join tokens only. The node is admitted as a worker that runs nothing, and that votes on entries which it cannot read.
+    Witness,
 }
 
 /// Resources that a node offers to machines, without the host reserve.
@@ -162,6 +164,28 @@ pub struct Ailing {
     pub clock_ahead_ms: Option<i64>,
     /// When its certificate expires, Unix milliseconds; none while its renewal is not overdue.
     pub certificate_ends_ms: Option<u64>,
+}
+
+/// How a node behind NAT is reached.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Hidden {
+    /// The address from which its packets come to other nodes.
+    pub address: SocketAddr,
+    /// Nodes that relay for it, at most `ANCHORS_MAX`.
+    pub anchors: Vec<NodeId>,
+    /// Peers that it does not reach directly, each with its relay; at most `RELAYED_TOLD_MAX`.
+    pub relayed: Vec<(NodeId, NodeId)>,
+}
+
+/// What a node tells of its host.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct HostFacts {
+    /// Release of the kernel that runs; empty when it is not known.
+    pub kernel: String,
+    /// Installed packages ask for a reboot.
+    pub is_reboot_due: bool,
+    /// None unless it is behind NAT.
+    pub hidden: Option<Hidden>,
 }
 
 /// The state that a node gossips about itself (at most `GOSSIP_STATE_BYTES_MAX` framed and signed).

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use quinn::{Connection, Incoming};
 use tokio::time::timeout;
 
-use super::dial::identify;
+use super::dial::{identify, install};
 use super::doors::Door;
 use super::fault::{self, CLOSE_REFUSED};
 use super::link::Link;
 use super::protocols::{Alpn, Class};
 use super::shared::Shared;
-use super::{join, serving, socket};
+use super::{join, socket};
 use crate::limits::{HANDSHAKE_REMAINS, HANDSHAKE_TIMEOUT};
 
 /// Accepts connections until the endpoint is closed.
@@ -79,7 +79,7 @@ async fn welcome(shared: Arc<Shared>, connection: Connection, alpn: Alpn, door: 
     };
     match identify(&shared, &connection) {
         Ok((peer, _)) if peer.id == shared.me.id => connection.close(CLOSE_REFUSED, b"it is this node itself"),
-        Ok((peer, certificate)) => serving::install(&shared, Link::new(connection, peer, class, false, certificate)),
+        Ok((peer, certificate)) => install(&shared, Link::new(connection, peer, class, false, certificate)),
         Err(cause) => {
             tracing::info!(from = %connection.remote_address(), cause, "a peer was refused");
             connection.close(CLOSE_REFUSED, cause.as_bytes());

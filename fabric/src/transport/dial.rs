@@ -1,7 +1,9 @@
 //! Connecting to a peer: uses an open connection or dials. All tasks that need the same peer wait for the same attempt.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::select_ok;
@@ -14,11 +16,11 @@ use super::fault::{self, CLOSE_REFUSED};
 use super::link::Link;
 use super::pool::{Pool, Way};
 use super::protocols::{Alpn, Class};
-use super::serving;
 use super::shared::Shared;
+use super::{nat, serving};
 use crate::identity::server_name;
 use crate::ids::NodeId;
-use crate::limits::{HANDSHAKE_TIMEOUT, RELAY_AFTER};
+use crate::limits::{HANDSHAKE_TIMEOUT, RELAY_AFTER, RELAY_HIDDEN_AFTER};
 use crate::rpc::{Peer, Refusal};
 
 /// A connection to a peer: the open one, or a new one. The error is the cause, in words for people.
@@ -52,34 +54,77 @@ pub(super) async fn connect(
     }
 }
 
-/// Dials a peer and reports the result to the pool. A data connection may go through a relay.
+/// Dials a peer and reports the result to the pool. A data connection may go through a relay, and so may every connection
+/// from or to a node behind NAT.
 pub(super) async fn dial(shared: Arc<Shared>, to: NodeId, class: Class, attempt: u64, address: SocketAddr) {
-    let direct = handshake(&shared, to, Alpn::of(class), address);
-    let made = match class {
-        Class::Data => timeout(HANDSHAKE_TIMEOUT, direct_or_relayed(&shared, to, direct)).await,
-        _ => timeout(HANDSHAKE_TIMEOUT, direct).await,
+    let direct = directly(&shared, to, class, address);
+    let is_hidden = shared.nat().is_between(shared.me.id, to);
+    let after = if is_hidden { Some(RELAY_HIDDEN_AFTER) } else { (class == Class::Data).then_some(RELAY_AFTER) };
+    let made = match after {
+        Some(after) => timeout(HANDSHAKE_TIMEOUT, direct_or_relayed(&shared, (to, class), direct, after)).await,
+        None => timeout(HANDSHAKE_TIMEOUT, direct).await,
     };
     report(&shared, (to, class), attempt, address, made);
 }
 
 /// Dials a peer that is reached through a relay, to replace the relayed connection by a direct one.
 pub(super) async fn dial_directly(shared: Arc<Shared>, to: NodeId, class: Class, attempt: u64, address: SocketAddr) {
-    let made = timeout(HANDSHAKE_TIMEOUT, handshake(&shared, to, Alpn::of(class), address)).await;
+    let made = timeout(HANDSHAKE_TIMEOUT, directly(&shared, to, class, address)).await;
     report(&shared, (to, class), attempt, address, made);
+}
+
+/// Dials a peer at its known address and, if it is behind NAT, at those of its router.
+async fn directly(shared: &Shared, to: NodeId, class: Class, known: SocketAddr) -> Result<Connection, String> {
+    let public = shared.nat().hidden.get(&to).map(|hidden| hidden.address);
+    let observed = shared.pool().observed(to);
+    let all: BTreeSet<SocketAddr> = [known].into_iter().chain(observed).chain(public).collect();
+    if all.len() == 1 && public.is_none() {
+        return handshake(shared, to, Alpn::of(class), known).await;
+    }
+    // Private networks have equal addresses, so another node may answer at the known one.
+    let at = |address| async move {
+        let connection = handshake(shared, to, Alpn::of(class), address).await?;
+        let (peer, _) = identify(shared, &connection)?;
+        if peer.id == to { Ok(connection) } else { Err(format!("node {:?} answers at {address}", peer.id)) }
+    };
+    select_ok(all.into_iter().map(|address| at(address).boxed())).await.map(|(connection, _)| connection)
 }
 
 /// The first connection that succeeds. Relays are tried when the peer has not answered for a moment.
 async fn direct_or_relayed(
     shared: &Shared,
-    to: NodeId,
+    (to, class): (NodeId, Class),
     direct: impl Future<Output = Result<Connection, String>> + Send,
+    after: Duration,
 ) -> Result<Connection, String> {
     let relayed = async {
-        sleep(RELAY_AFTER).await;
+        sleep(after).await;
         let address = shared.relay.address_of(to).ok_or("too many peers are reached through others")?;
-        handshake(shared, to, Alpn::Data, address).await
+        handshake(shared, to, Alpn::of(class), address).await
     };
     select_ok([direct.boxed(), relayed.boxed()]).await.map(|(connection, _)| connection)
+}
+
+/// Adds a connection to the pool and serves it. While one from or to a node behind NAT is relayed, direct ones are tried. Both
+/// ends count from the connection's beginning, so their tries meet.
+pub(super) fn install(shared: &Arc<Shared>, link: Link) {
+    let (to, class, relayed) = (link.peer.id, link.class, link.is_relayed().then(|| link.connection.clone()));
+    serving::install(shared, link);
+    let Some(connection) = relayed else { return };
+    let shared = shared.clone();
+    let tries = async move {
+        for tries in 0.. {
+            let is_hidden = shared.nat().is_between(shared.me.id, to);
+            let next = is_hidden.then(|| shared.pool().directly(to, class)).flatten();
+            if let Some((attempt, address)) = next {
+                tokio::spawn(dial_directly(shared.clone(), to, class, attempt, address));
+            }
+            if timeout(nat::pause_after(tries), connection.closed()).await.is_ok() {
+                return;
+            }
+        }
+    };
+    tokio::spawn(tries.boxed());
 }
 
 fn report(
@@ -92,7 +137,7 @@ fn report(
     match made {
         Ok(Ok(connection)) => match identify(shared, &connection) {
             Ok((peer, certificate)) if peer.id == to => {
-                serving::install(shared, Link::new(connection, peer, class, true, certificate));
+                install(shared, Link::new(connection, peer, class, true, certificate));
                 // This has no effect if the connection was installed. Otherwise it notifies the waiting tasks.
                 shared.pool().failed(to, class, attempt, "no room for its connection".into());
             }

@@ -12,7 +12,8 @@
 //!
 //! A peer is dialled at its known address and must prove that it has the expected node id. Connections are opened when
 //! they are needed and closed when they are unused. Where two members cannot reach each other, a third one relays the
-//! packets of their overlay networks ([`relay`]). quinn's types stay inside this module.
+//! packets of their overlay networks ([`relay`]), and all packets of a member behind NAT ([`nat`]). quinn's types stay inside
+//! this module.
 
 mod accept;
 mod admission;
@@ -26,6 +27,7 @@ mod given;
 mod handlers;
 pub mod join;
 mod link;
+mod nat;
 mod pool;
 mod protocols;
 mod questions;
@@ -52,6 +54,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::identity::{Credentials, IdentityError, SharedTrust};
 use crate::ids::NodeId;
 use crate::limits::*;
+use crate::model::Hidden;
 use crate::rpc::{CallError, Kind, Peer, Router, Rpc};
 use crate::seams::Seams;
 use fault::{CLOSE_REFUSED, CLOSE_REMOVED, CLOSE_SHUTDOWN};
@@ -118,6 +121,8 @@ pub struct PeerConnection {
     pub dialled: bool,
     /// Smoothed round-trip time.
     pub rtt: Duration,
+    /// The node that relays its packets; none for a direct connection.
+    pub relay: Option<NodeId>,
 }
 
 /// A node's transport. Clones share it.
@@ -174,6 +179,7 @@ impl Transport {
             joins: Arc::new(Semaphore::new(JOINS_MAX)),
             expelled: watch::Sender::new(false),
             relay,
+            nat: Mutex::default(),
         });
         tokio::spawn(relay::run(Arc::downgrade(&shared), parcels));
         tokio::spawn(accept::run(shared.clone()));
@@ -225,6 +231,24 @@ impl Transport {
     /// A node's address, if this node knows it.
     pub fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
         self.shared.pool().address_of(node)
+    }
+
+    /// The address at which a node answers: for one behind NAT that from which its packets come.
+    pub fn answers_at(&self, node: NodeId) -> Option<SocketAddr> {
+        let is_hidden = self.shared.nat().hidden.contains_key(&node);
+        let pool = self.shared.pool();
+        pool.observed(node).filter(|_| is_hidden).or_else(|| pool.address_of(node))
+    }
+
+    /// The address from which this node's packets have lately come to peers, if they know it by another one.
+    pub fn seen_at(&self) -> Option<SocketAddr> {
+        self.shared.nat().seen_at(Instant::now())
+    }
+
+    /// Sets which nodes are behind NAT, this one included, and the witnesses, which may tell that as voters do.
+    pub fn set_hidden(&self, hidden: BTreeMap<NodeId, Hidden>, witnesses: &[NodeId]) {
+        let mut nat = self.shared.nat();
+        (nat.hidden, nat.witnesses) = (hidden, witnesses.iter().copied().collect());
     }
 
     /// The receiver of peers' datagrams. Only the first call returns it.
@@ -361,6 +385,7 @@ impl Transport {
             class: link.class,
             dialled: link.dialled,
             rtt: link.connection.rtt(),
+            relay: link.is_relayed().then(|| self.shared.relay.via(link.peer.id)).flatten(),
         };
         let links = self.shared.pool().links();
         links.into_iter().filter(|link| link.is_live()).map(describe).collect()

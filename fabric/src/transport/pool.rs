@@ -34,6 +34,8 @@ pub(super) struct News {
 struct Slot {
     dialled: Option<Arc<Link>>,
     accepted: Option<Arc<Link>>,
+    /// A relayed connection that a direct one has replaced. Its streams go on until they end.
+    aside: Option<Arc<Link>>,
     /// Number of the attempt under way.
     dialling: Option<u64>,
     waiting: VecDeque<Bytes>,
@@ -54,7 +56,7 @@ impl Slot {
     }
 
     fn links(&self) -> impl Iterator<Item = &Arc<Link>> {
-        self.dialled.iter().chain(&self.accepted)
+        self.dialled.iter().chain(&self.accepted).chain(&self.aside)
     }
 }
 
@@ -130,6 +132,16 @@ impl Pool {
         self.book.get(&node).copied()
     }
 
+    /// The address from which the newest direct connection with a peer comes, if it is on another host than the known one.
+    pub(super) fn observed(&self, node: NodeId) -> Option<SocketAddr> {
+        let known = self.address_of(node)?.ip().to_canonical();
+        let links = self.slots.range((node, Class::Control)..=(node, Class::Data)).flat_map(|(_, slot)| slot.links());
+        let direct = links.filter(|link| link.is_live() && !link.is_relayed());
+        let address = direct.max_by_key(|link| (!link.dialled, link.since))?.address();
+        let ip = address.ip().to_canonical();
+        (ip != known).then(|| SocketAddr::new(ip, address.port()))
+    }
+
     /// An open connection, if there is one.
     pub(super) fn ready(&self, to: NodeId, class: Class) -> Option<Arc<Link>> {
         self.slots.get(&(to, class)).and_then(|slot| slot.pick(self.me < to))
@@ -166,7 +178,7 @@ impl Pool {
 
     /// Starts another attempt to reach a relayed peer directly, when it is time for one.
     pub(super) fn again(&mut self, to: NodeId, class: Class) -> Option<(u64, SocketAddr)> {
-        let (address, now) = (self.address_of(to)?, Instant::now());
+        let now = Instant::now();
         let slot = self.slots.get_mut(&(to, class)).filter(|slot| slot.dialling.is_none())?;
         // The peer could not be reached directly just before the first call.
         let tried = slot.tried.get_or_insert(now);
@@ -174,6 +186,13 @@ impl Pool {
             return None;
         }
         *tried = now;
+        self.directly(to, class)
+    }
+
+    /// Starts an attempt to reach a peer directly, unless one is under way or has succeeded.
+    pub(super) fn directly(&mut self, to: NodeId, class: Class) -> Option<(u64, SocketAddr)> {
+        let address = self.address_of(to).filter(|_| self.ready(to, class).is_some_and(|link| link.is_relayed()))?;
+        let slot = self.slots.get_mut(&(to, class)).filter(|slot| slot.dialling.is_none())?;
         self.attempts += 1;
         slot.dialling = Some(self.attempts);
         Some((self.attempts, address))
@@ -240,7 +259,11 @@ impl Pool {
         } else {
             &mut slot.accepted
         };
-        if let Some(old) = place.replace(link.clone()) {
+        let replaced = match place.replace(link.clone()) {
+            Some(old) if old.is_relayed() && !link.is_relayed() && class != Class::Data => slot.aside.replace(old),
+            old => old,
+        };
+        if let Some(old) = replaced {
             old.close(CLOSE_SUPERSEDED, "replaced by a newer connection");
         }
         let waiting = std::mem::take(&mut slot.waiting);
@@ -262,7 +285,7 @@ impl Pool {
     /// Removes a connection that has ended.
     pub(super) fn remove(&mut self, link: &Arc<Link>) {
         let Some(slot) = self.slots.get_mut(&(link.peer.id, link.class)) else { return };
-        for place in [&mut slot.dialled, &mut slot.accepted] {
+        for place in [&mut slot.dialled, &mut slot.accepted, &mut slot.aside] {
             if place.as_ref().is_some_and(|kept| Arc::ptr_eq(kept, link)) {
                 *place = None;
             }

@@ -5,8 +5,8 @@
 //! address, and a task ([`run`]) sends the packets as datagrams on the data connection with the relay. The nearest
 //! members are tried first; the one that brings an answer stays the relay. A relay never uses another relay.
 //!
-//! Control and bulk connections are not relayed: membership probes through other members anyway, and Raft has other
-//! paths to a majority.
+//! Other connections than those of overlay networks are relayed only from and to nodes behind NAT, by their anchors. Between
+//! other nodes membership probes through other members anyway, and Raft has other paths to a majority.
 
 use std::sync::{Arc, Weak};
 
@@ -17,9 +17,12 @@ use super::link::Link;
 use super::pool::Way;
 use super::protocols::Class;
 use super::shared::Shared;
-use super::socket::{FROM, ON, Parcel, Parcels, Tag, tag};
+use super::socket::{FROM, HALVES, ON, Parcel, Parcels, Tag, tag};
 use crate::ids::NodeId;
 use crate::limits::RELAYS_NEAR;
+
+/// Bytes of a packet that every path of QUIC must take (RFC 9000, 14).
+const SMALLEST_MTU: usize = 1_200;
 
 /// Sends waiting packets until the endpoint is closed.
 pub(super) async fn run(shared: Weak<Shared>, mut parcels: Parcels) {
@@ -38,11 +41,18 @@ pub(super) async fn run(shared: Weak<Shared>, mut parcels: Parcels) {
     }
 }
 
-/// The members that answer fastest, and one of the others in turn, since members nearby may be cut off from the peer,
-/// too.
+/// The anchors of a node behind NAT. Otherwise the members that answer fastest, and one of the others in turn, since members
+/// nearby may be cut off from the peer, too.
 fn nearest(shared: &Shared, except: Tag) -> Vec<NodeId> {
+    let peer = shared.pool().member(&except);
+    let anchors = peer.map(|peer| shared.nat().relays(shared.me.id, peer)).unwrap_or_default();
+    if !anchors.is_empty() {
+        return anchors;
+    }
     let links = shared.pool().links();
-    let near = |link: &&Arc<Link>| link.class == Class::Control && link.is_live() && tag(link.peer.id) != except;
+    let near = |link: &&Arc<Link>| {
+        link.class == Class::Control && link.is_live() && !link.is_relayed() && tag(link.peer.id) != except
+    };
     let mut nodes: Vec<_> = links.iter().filter(near).map(|link| (link.connection.rtt(), link.peer.id)).collect();
     nodes.sort_unstable();
     nodes.dedup_by_key(|(_, node)| *node);
@@ -66,8 +76,23 @@ fn pass(shared: &Arc<Shared>, to: NodeId, kind: u8, about: Tag, packet: &[u8]) {
             link.touch();
             // A datagram more in a full buffer would displace this node's own. One that is too large for the path is
             // dropped, from which the two ends learn the largest size.
-            if link.connection.datagram_send_buffer_space() >= datagram.len() {
+            if link.connection.datagram_send_buffer_space() < datagram.len() + HALVES.len() {
+                return;
+            }
+            if packet.len() > SMALLEST_MTU
+                || link.connection.max_datagram_size().is_some_and(|most| most >= datagram.len())
+            {
                 let _ = link.connection.send_datagram(datagram.freeze());
+                return;
+            }
+            for (kind, half) in HALVES.into_iter().zip(datagram.chunks(datagram.len().div_ceil(2))) {
+                let _ = link.connection.send_datagram([&[kind], half].concat().into());
+            }
+        }
+        Way::Ready(_) => {
+            let again = shared.pool().again(to, Class::Data);
+            if let Some((attempt, address)) = again {
+                tokio::spawn(dial::dial_directly(shared.clone(), to, Class::Data, attempt, address));
             }
         }
         Way::Dial(attempt, address, _) => {

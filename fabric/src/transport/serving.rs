@@ -8,15 +8,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use quinn::ConnectionError;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::fault::{self, CLOSE_REFUSED};
 use super::handlers::DataTaker;
 use super::link::{DATAGRAM_CONTENT, Link, POKE};
 use super::protocols::Class;
 use super::shared::Shared;
-use super::socket::Tag;
-use super::{pool, questions};
+use super::socket::{self, Tag};
+use super::{nat, pool, questions};
 use crate::limits::DATA_BURST;
 use crate::model::Role;
 
@@ -52,6 +52,7 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>) {
 async fn serve(link: &Arc<Link>, shared: &Arc<Shared>) -> ConnectionError {
     let keep_alive = link.keep_alive::<ConnectionError>();
     tokio::pin!(keep_alive);
+    let mut told = None;
     loop {
         // Yields now and then, even if the peer floods this node.
         tokio::task::coop::consume_budget().await;
@@ -71,7 +72,7 @@ async fn serve(link: &Arc<Link>, shared: &Arc<Shared>) -> ConnectionError {
                 Err(reason) => return reason,
             },
             datagram = link.connection.read_datagram() => match datagram {
-                Ok(datagram) => take_datagram(link, shared, datagram),
+                Ok(datagram) => take_datagram(link, shared, datagram, &mut told),
                 Err(reason) => return reason,
             },
             never = &mut keep_alive => return never,
@@ -88,9 +89,26 @@ async fn serve_data(link: &Link, shared: &Shared) -> ConnectionError {
     }
 }
 
-fn take_datagram(link: &Link, shared: &Shared, mut datagram: Bytes) {
-    if link.class != Class::Control || datagram.first() != Some(&DATAGRAM_CONTENT) {
-        return;
+/// Tells a peer from where its packets come, if this node knows it by another address.
+fn tell_address(link: &Link, shared: &Shared) {
+    let (known, seen) = (shared.pool().address_of(link.peer.id), link.address());
+    if !link.is_relayed() && known.is_some_and(|known| known.ip().to_canonical() != seen.ip().to_canonical()) {
+        let _ = link.connection.send_datagram(nat::seen(seen));
+    }
+}
+
+/// `told` is when the peer's address was last looked at. That happens only when the peer has sent content, so that an unused
+/// connection still ends.
+fn take_datagram(link: &Link, shared: &Shared, mut datagram: Bytes, told: &mut Option<Instant>) {
+    match datagram.first().filter(|_| link.class == Class::Control) {
+        Some(&DATAGRAM_CONTENT) => {}
+        Some(&nat::SEEN) => return shared.nat().hear(link.peer, &datagram, Instant::now()),
+        _ => return,
+    }
+    // In a connection's first seconds, the known address may still be the one from which it has come.
+    if link.since.elapsed() < nat::TELL_AGAIN || told.is_none_or(|at| at.elapsed() > nat::TELL_AGAIN) {
+        *told = Some(Instant::now());
+        tell_address(link, shared);
     }
     let _ = datagram.split_to(1);
     if shared.datagrams.try_send((link.peer.id, datagram)).is_err() {
@@ -109,8 +127,10 @@ async fn receive(link: &Link, shared: &Shared) -> ConnectionError {
 
 async fn take_all(link: &Link, shared: &Shared, taker: &mut dyn DataTaker) -> Result<Infallible, ConnectionError> {
     let is_member = |tag: &Tag| shared.pool().member(tag).is_some();
-    let take = |datagram: Bytes, taker: &mut dyn DataTaker| {
+    let mut half = None;
+    let mut take = |datagram: Bytes, taker: &mut dyn DataTaker| {
         link.took();
+        let Some(datagram) = socket::whole(&mut half, datagram) else { return };
         let is_poke = datagram.first().is_none_or(|kind| *kind == POKE);
         if !is_poke && !shared.relay.take(link.peer.id, &datagram, is_member) {
             taker.take(datagram);

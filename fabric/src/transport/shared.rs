@@ -10,6 +10,7 @@ use super::admission::{JoinHandler, RenewHandler};
 use super::doors::Doors;
 use super::endpoint::Clients;
 use super::handlers::DataService;
+use super::nat::Nat;
 use super::pool::Pool;
 use super::socket::Relay;
 use super::stream::StreamRouter;
@@ -45,11 +46,16 @@ pub(super) struct Shared {
     /// Whether a member has said that this node was removed.
     pub(super) expelled: watch::Sender<bool>,
     pub(super) relay: Arc<Relay>,
+    pub(super) nat: Mutex<Nat>,
 }
 
 impl Shared {
     pub(super) fn pool(&self) -> MutexGuard<'_, Pool> {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn nat(&self) -> MutexGuard<'_, Nat> {
+        self.nat.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn is_removed(&self, node: NodeId) -> bool {

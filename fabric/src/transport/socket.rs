@@ -24,6 +24,9 @@ use crate::limits::{ADDRESSES_MAX, RELAY_AFTER, RELAY_PACKETS_MAX};
 /// node follows.
 pub(super) const ON: u8 = 0xf0;
 pub(super) const FROM: u8 = 0xf1;
+/// First bytes of the halves of such a datagram. QUIC's smallest packet has 1,200 bytes, which a path with an MTU of 1,280 does not
+/// take inside another one.
+pub(super) const HALVES: [u8; 2] = [0xf2, 0xf3];
 /// First address of relayed peers, from a reserved range that no host uses (RFC 1112, 4).
 const FIRST: u32 = 0xf000_0000;
 const PORT: u16 = 1;
@@ -48,6 +51,15 @@ fn number(address: SocketAddr) -> Option<usize> {
 /// Whether an address stands for a relayed peer.
 pub(super) fn is_relayed(address: SocketAddr) -> bool {
     number(address).is_some()
+}
+
+/// Puts halves together, and returns other datagrams as they are. Halves of two datagrams make a packet that QUIC drops.
+pub(super) fn whole(first: &mut Option<Bytes>, datagram: Bytes) -> Option<Bytes> {
+    match datagram.first() {
+        Some(kind) if *kind == HALVES[0] => first.replace(datagram).and(None),
+        Some(kind) if *kind == HALVES[1] => Some([&first.take()?[1..], &datagram[1..]].concat().into()),
+        _ => Some(datagram),
+    }
 }
 
 /// A packet to be relayed.

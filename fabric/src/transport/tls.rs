@@ -203,7 +203,7 @@ impl JoinVerifier {
         match Trust::new([ca.to_vec()])?.verify(leaf, now)?.role {
             Role::Voter => Ok(()),
             // A worker could use the secret itself and join with the role that the token gives.
-            Role::Worker => Err(IdentityError::Worker),
+            Role::Worker | Role::Witness => Err(IdentityError::Worker),
         }
     }
 }

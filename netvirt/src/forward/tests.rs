@@ -335,3 +335,28 @@ fn a_frame_follows_a_machine_that_has_moved_once() {
     assert_eq!(judged(&here, 1, Sent { forwarded: true, ..from(2) }), Egress::Drop(Reason::NotOwner));
     assert_eq!(judged(&gone_to(2), 1, from(2)), Egress::Drop(Reason::NotHere));
 }
+
+#[test]
+fn a_route_carries_packets_between_endpoints_that_both_networks_know() {
+    let (mut network, one, far) = (populated(), endpoint(1, 1, 1), ip("10.5.0.7"));
+    let distant = Distant { vni: fabric::model::Vni::new(5).unwrap(), mac: Mac([6; 6]), node: node(2), epoch: 1 };
+    let leaves = |network: &Network, from| ingress(network, node(ME), &udp((ROUTER, far), from, (1, 2), b""));
+    let enters = |network: &Network, sent, (to, from)| {
+        let bytes = udp((one.mac, to), (ROUTER, from), (1, 2), b"");
+        egress(network, node(ME), sent, &bytes, bytes.len())
+    };
+    let (own, gateway) = (one.addresses[0], network.gateway());
+    assert_eq!(leaves(&network, (gateway, own)), Ingress::Drop(Reason::UnknownTarget));
+    assert_eq!(enters(&network, from(2), (own, far)), Egress::Drop(Reason::NotOwner));
+    network.routes.endpoints.insert(far, distant);
+    assert_eq!(
+        [gateway, one.mac].map(|mac| leaves(&network, (mac, own))),
+        [(); 2].map(|()| Ingress::Routed(distant, 1))
+    );
+    assert_eq!(leaves(&network, (endpoint(3, 1, 1).mac, own)), Ingress::Drop(Reason::SpoofedAddress));
+    assert_eq!(leaves(&network, (gateway, endpoint(2, 2, 1).addresses[0])), Ingress::Drop(Reason::NotOwner));
+    assert_eq!(enters(&network, from(2), (own, far)), Egress::Deliver);
+    assert_eq!(enters(&network, from(3), (own, far)), Egress::Drop(Reason::NotOwner));
+    assert_eq!(enters(&network, Sent { epoch: 0, ..from(2) }, (own, far)), Egress::Drop(Reason::StaleEpoch));
+    assert_eq!(enters(&network, from(2), (ip("127.0.0.1"), far)), Egress::Drop(Reason::UnknownTarget));
+}

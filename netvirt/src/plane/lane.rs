@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use fabric::ids::NodeId;
-use fabric::model::Mac;
+use fabric::model::{Mac, Vni};
 use fabric::transport::data::{DataError, DataPath};
 use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
@@ -29,6 +29,8 @@ const HEALTH_LOOK: u16 = 64;
 /// A frame to be sent.
 pub(super) struct Outgoing {
     pub(super) port: Arc<Port>,
+    /// The network that it is for: that of the port, unless a route leads it to another one.
+    pub(super) vni: Vni,
     /// The epoch of the sending machine's placement.
     pub(super) epoch: u64,
     /// It came from another node and is forwarded.
@@ -42,7 +44,7 @@ impl Outgoing {
     pub(super) fn of(port: &Arc<Port>, bytes: Bytes) -> Option<Self> {
         let source = bytes.get(VNET_BYTES + 6..VNET_BYTES + 12)?;
         let sender = port.network.endpoint(Mac(source.try_into().ok()?))?;
-        Some(Outgoing { port: port.clone(), epoch: sender.epoch, forwarded: false, bytes })
+        Some(Outgoing { port: port.clone(), vni: port.network.vni, epoch: sender.epoch, forwarded: false, bytes })
     }
 
     fn tenant(&self) -> Tenant {
@@ -335,7 +337,7 @@ async fn send_pieces(
     let pieces = ranges.len() as u8; // `cut` returns at most 255 pieces
     let mut buffer = BytesMut::with_capacity(bytes.len() + ranges.len() * PIECE_HEADER_BYTES);
     for (index, range) in ranges.into_iter().enumerate() {
-        let (vni, index, &Outgoing { epoch, forwarded, .. }) = (network.vni, index as u8, frame);
+        let (index, &Outgoing { vni, epoch, forwarded, .. }) = (index as u8, frame);
         PieceHeader { forwarded, vni, epoch, number, index, pieces }.write(&mut buffer);
         buffer.extend_from_slice(&bytes[range]);
         if let Err(error) = path.send(buffer.split().freeze()).await {

@@ -31,12 +31,12 @@ use fabric::transport::data::{DataPath, DataService, DataTaker, PathState};
 use self::lane::{Lane, Outgoing};
 use self::rate::Bucket;
 use crate::answers;
-use crate::directory::{Endpoint, Network, Refused};
+use crate::directory::{Distant, Endpoint, Network, ROUTER, Refused};
 use crate::drops::{Drops, Reason};
-use crate::forward::{self, Ingress};
+use crate::forward::{self, Egress, Ingress, Sent};
 use crate::limits::{BROADCAST_BURST, BROADCASTS_PER_SECOND, CHANGES_MAX, FRAME_BYTES_MAX, LANE_CONNECT, OUTBOX_BURST};
 use crate::tap::Tap;
-use crate::vnet::Vnet;
+use crate::vnet::{VNET_BYTES, Vnet};
 
 /// Delivers frames to the machines of one network on this node.
 pub trait Bridge: Send + Sync {
@@ -155,6 +155,7 @@ impl Plane {
         let mut next = known.map_or_else(|| network.clone(), |port| port.network.clone());
         (next.tenant, next.subnets, next.mtu) = (network.tenant, network.subnets.clone(), network.mtu);
         next.services.clone_from(&network.services);
+        next.routes.clone_from(&network.routes);
         if !next.replace(revision, endpoints)? {
             return Ok(false);
         }
@@ -217,6 +218,30 @@ impl Plane {
         }
     }
 
+    /// Runs `look` on the directory of a network that is here.
+    pub fn directory<T>(&self, vni: Vni, look: impl FnOnce(&Network) -> T) -> Option<T> {
+        self.port(vni).map(|port| look(&port.network))
+    }
+
+    /// Passes a frame to another network, on this node or another one.
+    async fn route(&self, port: Arc<Port>, target: Distant, epoch: u64, bytes: Bytes) {
+        let (me, mut bytes) = (self.0.me, Vec::from(bytes));
+        bytes[VNET_BYTES..][..12].copy_from_slice(&[target.mac.0, ROUTER.0].concat());
+        if target.node != me {
+            let frame = Outgoing { port: port.clone(), vni: target.vni, epoch, forwarded: false, bytes: bytes.into() };
+            if !lane::push(self, target.node, frame).await {
+                port.count(Reason::Congested);
+            }
+            return;
+        }
+        let Some(other) = self.port(target.vni) else { return port.count(Reason::Unreachable) };
+        let (sent, frame) = (Sent { by: me, epoch, forwarded: false }, &bytes[VNET_BYTES..]);
+        match forward::egress(&other.network, me, sent, frame, frame.len()) {
+            Egress::Drop(reason) => other.count(reason),
+            _ => other.bridge.deliver(&[&bytes]),
+        }
+    }
+
     /// Handles a frame that a machine here has sent into its network; `bytes` are a [`Vnet`] and the frame. Waits briefly
     /// while the queue to the target's node is full.
     pub async fn sent(&self, vni: Vni, bytes: Bytes) {
@@ -232,6 +257,7 @@ impl Plane {
                     port.count(Reason::Congested);
                 }
             }
+            Ingress::Routed(target, epoch) => self.route(port, target, epoch, bytes).await,
             Ingress::All(nodes) => {
                 if !port.may_send_to_all(self.0.clock.boottime()) {
                     return port.count(Reason::Flood);

@@ -92,7 +92,8 @@ impl Taker {
     fn forward(&self, port: Arc<Port>, epoch: u64, to: NodeId, pieces: &[&[u8]]) {
         let mut bytes = BytesMut::new();
         pieces.iter().for_each(|piece| bytes.extend_from_slice(piece));
-        let frame = Outgoing { port: port.clone(), epoch, forwarded: true, bytes: bytes.freeze() };
+        let frame =
+            Outgoing { port: port.clone(), vni: port.network.vni, epoch, forwarded: true, bytes: bytes.freeze() };
         if !lane::push_now(&self.plane, to, frame) {
             port.count(Reason::Congested);
         }

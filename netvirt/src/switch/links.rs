@@ -4,12 +4,15 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, AsRawFd};
 
-use fabric::model::Mac;
+use fabric::model::{Mac, Subnet};
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
-use rtnetlink::packet_route::link::{BridgeMulticastRouterType, InfoBridgePort, LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::link::{
+    BridgeMulticastRouterType, InfoBridgePort, LinkAttribute, LinkMessage, MacVlanMode,
+};
 use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourState};
-use rtnetlink::{Error, Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
+use rtnetlink::{Error, Handle, LinkBridge, LinkBridgePort, LinkMacVlan, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{SwitchError, kernel, speaks};
@@ -100,6 +103,17 @@ impl Links {
     pub(super) async fn make_pair(&self, name: &str, end: &str, other: &Netns) -> Result<(), SwitchError> {
         let pair = LinkVeth::new(name, end).build();
         self.handle.link().add(pair).execute().await.map_err(refused(format!("making the interface {name}")))?;
+        self.hand_over(end, other).await
+    }
+
+    /// Makes a further card `end` on the LAN at the interface `parent`, in another namespace.
+    pub(super) async fn make_card(&self, parent: u32, end: &str, other: &Netns) -> Result<(), SwitchError> {
+        let card = LinkMacVlan::new(end, parent, MacVlanMode::Bridge).down().build();
+        self.handle.link().add(card).execute().await.map_err(refused("making a card on the LAN (macvlan)"))?;
+        self.hand_over(end, other).await
+    }
+
+    async fn hand_over(&self, end: &str, other: &Netns) -> Result<(), SwitchError> {
         let index = self.existing(end).await?;
         let moved = LinkUnspec::new_with_index(index).setns_by_fd(other.as_fd().as_raw_fd()).build();
         self.set("moving an interface into a machine", moved).await
@@ -170,6 +184,54 @@ impl Links {
         let port = port.append_info_data(groups).build();
         self.handle.link().set_port(port).execute().await.map_err(refused("setting a port of the bridge"))?;
         self.set("bringing a port up", LinkUnspec::new_with_index(index).up().build()).await
+    }
+
+    /// Gives a port of a bridge all multicast, although it joins no groups.
+    pub(super) async fn hear_all(&self, name: &str) -> Result<(), SwitchError> {
+        let port = LinkBridgePort::new(self.existing(name).await?).mcast_router(BridgeMulticastRouterType::Permanent);
+        self.handle.link().set_port(port.build()).execute().await.map_err(refused("setting a port of the bridge"))
+    }
+
+    /// Routes these subnets to an interface, and removes the routes that earlier calls have made for others.
+    pub(super) async fn route_on(&self, name: &str, subnets: &[Subnet]) -> Result<(), SwitchError> {
+        let index = self.existing(name).await?;
+        let mut missing: Vec<Subnet> = subnets.iter().copied().filter(|subnet| speaks(&subnet.base())).collect();
+        let known = self.handle.route().get(RouteMessageBuilder::<IpAddr>::new().build()).execute();
+        let known: Vec<RouteMessage> = known.try_collect().await.map_err(refused("listing routes"))?;
+        for route in known.into_iter().filter(|route| route.header.protocol == RouteProtocol::Static) {
+            let target = route.attributes.iter().find_map(|it| match it {
+                RouteAttribute::Destination(RouteAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
+                RouteAttribute::Destination(RouteAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
+                _ => None,
+            });
+            let Some(target) = target.filter(|_| route.attributes.contains(&RouteAttribute::Oif(index))) else {
+                continue;
+            };
+            let subnet = Subnet::around(target, route.header.destination_prefix_length);
+            missing.retain(|other| *other != subnet);
+            if !subnets.contains(&subnet) {
+                self.handle
+                    .route()
+                    .del(route)
+                    .execute()
+                    .await
+                    .map_err(refused(format!("ending the route to {subnet}")))?;
+            }
+        }
+        for subnet in missing {
+            let route = match subnet.base() {
+                IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new()
+                    .destination_prefix(ip, subnet.prefix())
+                    .output_interface(index)
+                    .build(),
+                IpAddr::V6(ip) => RouteMessageBuilder::<std::net::Ipv6Addr>::new()
+                    .destination_prefix(ip, subnet.prefix())
+                    .output_interface(index)
+                    .build(),
+            };
+            self.handle.route().add(route).execute().await.map_err(refused(format!("routing to {subnet}")))?;
+        }
+        Ok(())
     }
 
     /// Tells the bridge behind which port a hardware address is.

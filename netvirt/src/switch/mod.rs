@@ -15,6 +15,7 @@
 //!
 //! The bridge also has the addresses of [`services`], and leads connections for them to machines on any node.
 
+mod exceptions;
 mod firewall;
 mod foreign;
 mod links;
@@ -39,6 +40,7 @@ use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio::time::timeout;
 
+pub use self::exceptions::attach_to_lan;
 pub use self::firewall::{Guarded, Tagged};
 pub use self::foreign::{closed, in_the_way, is_opened, remedy};
 use self::links::Links;

@@ -9,7 +9,7 @@
 //! where they are. If the kernel has forgotten one, or its client has moved here from another node, the hash of the
 //! client's address and port leads it to the same machine as before.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::IpAddr;
 
@@ -36,7 +36,7 @@ pub struct Service {
 /// A machine of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceMachine {
-    /// The machine.
+    /// The machine. One that is behind several services has another id in each.
     pub machine: MachineId,
     /// Its addresses in the network.
     pub addresses: Vec<IpAddr>,
@@ -102,14 +102,16 @@ pub(super) fn rules(services: &[Service]) -> String {
     for (is_v4, ip) in [(true, "ip"), (false, "ip6")] {
         let machines = || services.iter().flat_map(|service| service.machines.iter().map(move |it| (service, it)));
         let address = |machine: &ServiceMachine| machine.addresses.iter().copied().find(|ip| ip.is_ipv4() == is_v4);
-        let marked = machines().filter_map(|(_, it)| Some(format!("{} : {}", address(it)?, mark(it.machine))));
-        text += &by_map(&format!("ct status dnat ct mark set {ip} daddr map"), marked);
+        // A machine may be behind several addresses, and loses the connections of each by itself.
+        let marked = machines().filter_map(|(service, it)| {
+            Some(format!("{} . {} : {}", service.address(is_v4)?, address(it)?, mark(it.machine)))
+        });
+        text += &by_map(&format!("ct status dnat ct mark set ct original {ip} daddr . {ip} daddr map"), marked);
         // A machine that is led to itself sees the service's address as its client. It would send answers for its own
         // address to itself, and not back here.
-        let to_itself = machines().filter_map(|(service, it)| {
-            let (ip, own) = (address(it)?, service.address(is_v4)?);
-            Some(format!("{ip} . {ip} : {own}"))
-        });
+        let to_itself: BTreeMap<IpAddr, IpAddr> =
+            machines().filter_map(|(service, it)| Some((address(it)?, service.address(is_v4)?))).collect();
+        let to_itself = to_itself.into_iter().map(|(ip, own)| format!("{ip} . {ip} : {own}"));
         text += &by_map(&format!("ct status dnat snat {ip} to {ip} saddr . {ip} daddr map"), to_itself);
     }
     text + "  }\n}\n"
@@ -157,7 +159,7 @@ mod tests {
             assert!(text.lines().any(|line| line.trim() == rule), "{rule}\n{text}");
         }
         assert!(text.contains("10.0.0.12 . 10.0.0.12 : 10.0.0.200"), "it keeps its connections\n{text}");
-        assert!(text.contains(&format!("10.0.0.12 : {}", mark(machine(2)))), "{text}");
+        assert!(text.contains(&format!("10.0.0.200 . 10.0.0.12 : {}", mark(machine(2)))), "{text}");
     }
 
     #[test]

@@ -282,6 +282,7 @@ pub trait Backend:
     + MachineBackend
     + NetworkBackend
     + OperationBackend
+    + ReachBackend
     + SecretBackend
     + ServiceBackend
     + SettingBackend

@@ -6,6 +6,7 @@ mod deployments;
 mod history;
 pub mod images;
 mod kept;
+mod reach;
 mod reports;
 mod secrets;
 mod services;
@@ -290,6 +291,7 @@ impl Backend for Fake {
     }
     async fn status(&self, _: &Read) -> Result<StatusView> {
         Ok(StatusView {
+            behind_nat: vec![],
             cluster: ClusterId([1; 16]),
             node: NodeId([b'1'; 32]),
             name: name("n1"),
@@ -351,13 +353,13 @@ impl NetworkBackend for Fake {
         if !write.dry_run {
             self.state.lock().unwrap().networks.insert(name, record.clone());
         }
-        Ok(NetworkView { record, members: vec![], nodes: vec![] })
+        Ok(NetworkView { record, members: vec![], nodes: vec![], reach: Default::default() })
     }
     async fn list_networks(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<NetworkView>> {
         let networks = self.state.lock().unwrap().networks.clone();
-        let views = networks
-            .into_iter()
-            .map(|(name, record)| (name.to_string(), NetworkView { record, members: vec![], nodes: vec![] }));
+        let views = networks.into_iter().map(|(name, record)| {
+            (name.to_string(), NetworkView { record, members: vec![], nodes: vec![], reach: Default::default() })
+        });
         Ok(page(views, query))
     }
     async fn network(&self, _: &Read, _: &Name, network: &Name) -> Result<One<NetworkView>> {
@@ -373,7 +375,7 @@ impl NetworkBackend for Fake {
             PathView { to: "n2".into(), via: None, rtt: Some(Duration::from_millis(1)), mtu: 1400, sent: 9, lost: 0 };
         let node =
             NetworkNodeView { node: "n1".into(), drops: vec![("flood".into(), 3)], paths: vec![path], trouble: None };
-        Ok(one(NetworkView { record, members: vec![member], nodes: vec![node] }))
+        Ok(one(NetworkView { record, members: vec![member], nodes: vec![node], reach: Default::default() }))
     }
     async fn trace(&self, _: &Read, _: &Name, machine: &Name, to: &str, sent: Sent) -> Result<TraceView> {
         let hop = HopView { at: machine.to_string(), what: format!("{to} {sent:?}"), passes: true };
@@ -392,7 +394,7 @@ impl NetworkBackend for Fake {
         let mut state = self.state.lock().unwrap();
         let record = state.networks.get_mut(network).ok_or_else(|| Failure::not_found("network", network))?;
         record.firewall = rules;
-        Ok(NetworkView { record: record.clone(), members: vec![], nodes: vec![] })
+        Ok(NetworkView { record: record.clone(), members: vec![], nodes: vec![], reach: Default::default() })
     }
     async fn guard_machine(
         &self,
@@ -601,6 +603,8 @@ impl ClusterBackend for Fake {
             return Err(Failure::not_found("node", node));
         }
         Ok(one(NodeView {
+            is_witness: false,
+            host: Default::default(),
             record: node_record(node),
             liveness: Liveness::Alive,
             liveness_since_ms: 1,

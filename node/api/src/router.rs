@@ -21,7 +21,8 @@ use super::failure::{Class, Failure};
 use super::gate::DOCUMENT;
 use super::handlers::{
     Shared, access, apps, backup, chunks, cluster, disks, doors, history, images, kept, kv, logins, logs, machines,
-    networks, nodes, projects, secrets, service, sessions, sinks, streams, tenants, terminals, usage, volumes, walls,
+    networks, nodes, projects, reach, secrets, service, sessions, sinks, streams, tenants, terminals, usage, volumes,
+    walls,
 };
 
 fn table() -> OpenApiRouter<Shared> {
@@ -75,6 +76,10 @@ fn table() -> OpenApiRouter<Shared> {
         .routes(routes!(networks::guard))
         .routes(routes!(networks::guard_machine))
         .routes(routes!(networks::trace))
+        .routes(routes!(reach::list_clients, reach::create_client))
+        .routes(routes!(reach::delete_client))
+        .routes(routes!(reach::put_floating, reach::delete_floating))
+        .routes(routes!(reach::set_routes))
         .routes(routes!(service::list, service::create))
         .routes(routes!(service::inspect, service::update, service::delete))
         .routes(routes!(service::roll_back))

@@ -40,7 +40,10 @@ impl NodeBackend {
             let others = state.nodes.values().filter(|node| node.role == Role::Voter && node.id != self.cluster.me);
             others.map(|node| node.id).collect()
         });
-        let others = voters.iter().filter_map(|node| active.get(node).copied());
+        let supplements = self.cluster.gossip.supplements();
+        let mut others: Vec<_> = voters.iter().filter(|node| active.contains_key(node)).collect();
+        others.sort_by_key(|node| supplements.host(**node).is_some_and(|host| host.hidden.is_some()));
+        let others = others.into_iter().map(|node| active[node]);
         let all = std::iter::once(self.cluster.advertise.now()).chain(others);
         all.take(JOIN_PEERS_MAX).map(|address| address.to_string()).collect()
     }

@@ -64,7 +64,8 @@ impl NodeBackend {
             spec.networks.remove(at);
             return Ok(spec);
         }
-        let network = NewNetwork { name, subnets: Vec::new(), ipv6: false, mtu: None, firewall: Vec::new() };
+        let network =
+            NewNetwork { name, subnets: Vec::new(), ipv6: false, mtu: None, firewall: Vec::new(), attach: None };
         match self.write_network(&Write { idempotency: None, ..write.clone() }, tenant, &network).await {
             Err(failure) if failure.refusal.code != codes::EXISTS => Err(failure),
             // The network exists also if another machine's request has made it in the meantime.
@@ -74,6 +75,9 @@ impl NodeBackend {
 
     /// Makes a network, in a free subnet if it names none. Returns its subnets.
     pub(super) async fn write_network(&self, write: &Write, tenant: &Name, new: &NewNetwork) -> Result<Vec<Subnet>> {
+        if let Some(interface) = &new.attach {
+            return self.attach_network(write, tenant, new, interface).await.map(|()| new.subnets.clone());
+        }
         let (names_none, mut refused) = (new.subnets.is_empty(), Vec::new());
         loop {
             let subnets = match names_none {

@@ -270,7 +270,7 @@ impl OperationBackend for NodeBackend {
             self.write(write, command).await?;
             let volumes = match self.cluster.role {
                 Role::Voter => leaving::rehearse(&self.cluster, node.id),
-                Role::Worker => Vec::new(),
+                Role::Worker | Role::Witness => Vec::new(),
             };
             return self.rehearsed("drain", (None, &node.name), (self.rehearse_drain(node.id), volumes));
         }

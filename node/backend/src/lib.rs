@@ -29,6 +29,7 @@ mod machines;
 mod networks;
 pub mod orders;
 mod policies;
+mod reach;
 mod recovery;
 mod secrets;
 mod services;
@@ -272,7 +273,7 @@ impl Backend for NodeBackend {
     fn root(&self) -> Caller {
         let rights = match self.cluster.role {
             Role::Voter => Rights::Operator,
-            Role::Worker => Rights::Node(self.cluster.me),
+            Role::Worker | Role::Witness => Rights::Node(self.cluster.me),
         };
         Caller::new(format!("root@{}", self.cluster.name), rights)
     }

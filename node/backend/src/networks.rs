@@ -20,7 +20,7 @@ use smartnode_member::asks::{NETWORK, NetworkAnswerV1, NetworkAskV1, NetworkPath
 use smartnode_member::liveness::liveness;
 use smartnode_traffic::overlay::trace::{self, To, Way};
 
-use super::{NodeBackend, views};
+use super::{NodeBackend, reach, views};
 
 /// Time-out for nodes to report on a network.
 const DEADLINE: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ fn view(state: &State, record: NetworkRecord) -> NetworkView {
     });
     let mut members: Vec<MemberView> = members.collect();
     members.sort_by(|one, other| one.machine.cmp(&other.machine));
-    NetworkView { record, members, nodes: Vec::new() }
+    NetworkView { reach: reach::of(state, &record), record, members, nodes: Vec::new() }
 }
 
 impl NodeBackend {
@@ -128,7 +128,7 @@ impl NetworkBackend for NodeBackend {
             created_ms: self.cluster.now_ms(),
             revision: 0,
         };
-        Ok(NetworkView { record, members: Vec::new(), nodes: Vec::new() })
+        Ok(NetworkView { record, members: Vec::new(), nodes: Vec::new(), reach: Default::default() })
     }
 
     async fn list_networks(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<NetworkView>> {

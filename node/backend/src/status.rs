@@ -58,10 +58,24 @@ pub fn view(cluster: &Cluster, runtime: &dyn Runtime) -> StatusView {
         };
         nodes[at] += 1;
     }
-    let mut voters: Vec<_> =
-        ledger.voters.iter().map(|voter| VoterView { name: name(*voter), alive: alive(*voter) }).collect();
+    let mut voters: Vec<_> = ledger
+        .voters
+        .iter()
+        .chain(&ledger.witnesses)
+        .map(|voter| VoterView { name: name(*voter), alive: alive(*voter) })
+        .collect();
     voters.sort_by(|a, b| a.name.cmp(&b.name));
+    let behind = |(node, hidden): (_, &fabric::model::Hidden)| smartnode_api::types::BehindNat {
+        node: cluster.node_name(node),
+        public_address: hidden.address.to_string(),
+        anchors: hidden.anchors.iter().map(|anchor| cluster.node_name(*anchor)).collect(),
+        relayed: hidden.relayed.iter().map(|(to, via)| (cluster.node_name(*to), cluster.node_name(*via))).collect(),
+    };
+    let mut behind_nat: Vec<_> =
+        cluster.gossip.supplements().hidden().filter(|(node, _)| alive(*node)).map(behind).collect();
+    behind_nat.sort_by(|a, b| a.node.cmp(&b.node));
     StatusView {
+        behind_nat,
         cluster: cluster.id,
         node: cluster.me,
         name: cluster.name.clone(),

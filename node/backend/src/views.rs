@@ -41,7 +41,7 @@ pub fn find_node(cluster: &Cluster, text: &str) -> Result<NodeRecord, Failure> {
 fn part(node: NodeId, ledger: &LedgerStatus) -> RaftRole {
     match ledger {
         _ if ledger.leader == Some(node) => RaftRole::Leader,
-        _ if ledger.voters.contains(&node) => RaftRole::Voter,
+        _ if ledger.voters.contains(&node) || ledger.witnesses.contains(&node) => RaftRole::Voter,
         _ if ledger.standbys.contains(&node) => RaftRole::Standby,
         _ => RaftRole::Spare,
     }
@@ -60,7 +60,9 @@ pub fn node(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -> Nod
         (ledger.free(record.id), ledger.machines_on(record.id).count() as u32, last_copies)
     });
     let pressure = cluster.gossip.supplements().pressure(record.id);
-    NodeView { record, liveness, liveness_since_ms, state, pressure, free, machines, last_copies }
+    let host = cluster.gossip.supplements().host(record.id).cloned().unwrap_or_default();
+    let is_witness = ledger.witnesses.contains(&record.id) || cluster.ledger.read(|state| state.is_witness(record.id));
+    NodeView { record, liveness, liveness_since_ms, state, pressure, host, is_witness, free, machines, last_copies }
 }
 
 fn name_of(state: &State, node: NodeId) -> Name {
@@ -125,6 +127,7 @@ mod tests {
     fn a_dead_node_leads_no_more_whatever_it_said() {
         let node = |number: u8| NodeId([number; 32]);
         let ledger = LedgerStatus {
+            witnesses: vec![],
             part: RaftRole::Leader,
             leader: Some(node(2)),
             term: 2,

@@ -83,7 +83,7 @@ pub async fn status(session: &mut Session, args: StatusArgs) -> Result<()> {
 }
 
 /// The reason for which `status --check` fails; none if all is well. A node that does not answer counts as a failure.
-fn judge(status: &Status) -> Option<String> {
+pub fn judge(status: &Status) -> Option<String> {
     let troubles = status.not_well().len().max(status.unwell_count as usize);
     match (troubles, status.unreachable.as_slice()) {
         (0, []) => None,
@@ -111,6 +111,7 @@ fn status_text(status: &Status, shown: usize, tenant: &str) -> String {
     }
     let nodes = &status.nodes;
     rows.push(("nodes", format!("{} alive, {} suspect, {} down", nodes.alive, nodes.suspect, nodes.down)));
+    rows.extend(status.behind_nat.iter().map(|node| ("by NAT", nat_text(node))));
     let machines = &status.machines;
     rows.push(("machines", format!("{}, {} of them without a node", machines.total, machines.waiting)));
     rows.extend(status.balancing.as_ref().map(|balancing| ("balancing", balancing_text(balancing))));
@@ -149,6 +150,14 @@ fn troubles_text(status: &Status, shown: usize, tenant: &str, now_ms: u64) -> St
         text.push_str(&format!("{more} more: smartnode status --check\n"));
     }
     text
+}
+
+/// How a node behind NAT is reached.
+fn nat_text(it: &smartnode_api::types::BehindNat) -> String {
+    let relayed: Vec<String> = it.relayed.iter().map(|(to, via)| format!("to {to} through {via}")).collect();
+    let ways = if relayed.is_empty() { "all ways direct".to_owned() } else { relayed.join(", ") };
+    let anchors = if it.anchors.is_empty() { "no node".to_owned() } else { it.anchors.join(" and ") };
+    format!("{} from {}, anchored at {anchors}; {ways}", it.node, it.public_address)
 }
 
 fn balancing_text(Balancing { after_ms, paused }: &Balancing) -> String {

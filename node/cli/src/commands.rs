@@ -122,6 +122,9 @@ pub enum Command {
     /// Manage networks, which connect machines on any nodes
     #[command(subcommand)]
     Network(NetworkCommand),
+    /// Let laptops and phones into networks, by WireGuard
+    #[command(subcommand)]
+    Vpn(super::vpn::VpnCommand),
     /// Manage secrets, which machines find as files
     #[command(subcommand)]
     Secret(SecretCommand),

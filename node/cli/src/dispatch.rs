@@ -104,8 +104,8 @@ pub fn is_known_by_key(command: &Command) -> bool {
         Command::Member(command) => !matches!(command, MemberCommand::List(_)),
         Command::Tenant(command) => !matches!(command, TenantCommand::List(_) | TenantCommand::Inspect { .. }),
         Command::Node(command) => {
-            use NodeCommand::{Balance, Inspect, List};
-            !matches!(command, List(_) | Inspect(_) | Balance(BalanceArgs { auto: None }))
+            use NodeCommand::{Add, Balance, Inspect, List, Upgrade};
+            !matches!(command, List(_) | Inspect(_) | Add(_) | Upgrade(_) | Balance(BalanceArgs { auto: None }))
         }
         Command::Image(command) => command.is_known_by_key(),
         Command::Certificate(command) => !matches!(command, CertificateCommand::List),
@@ -157,6 +157,7 @@ pub async fn client(mut session: Session, command: Command) -> Result<u8, CliErr
         Command::Tenant(tenant) => tenant::run(session, tenant).await,
         Command::Events(events) => streams::events(session, events).await,
         Command::Alarm(command) => super::sink::alarm(session, command).await,
+        Command::Vpn(command) => super::vpn::run(session, command).await,
         Command::Sink(command) => super::sink::run(session, command).await,
         Command::LogRetention(args) => super::search::retention(session, args).await,
         Command::Usage(args) => super::usage::run(session, args).await,

@@ -28,6 +28,7 @@ mod environment;
 mod files;
 mod flags;
 mod history;
+mod hosts;
 mod image;
 mod inside;
 mod installed;
@@ -68,6 +69,7 @@ mod upload;
 mod usage;
 mod vault;
 mod volume;
+mod vpn;
 mod waiting;
 mod words;
 

@@ -1,11 +1,13 @@
-//! `network create`, `list`, `inspect`, `firewall` and `delete`.
+//! `network create`, `list`, `inspect`, `firewall`, `routes`, `float` and `delete`.
 
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
 use smartnode_api::client::segment;
-use smartnode_api::types::{Answer, CreateNetwork, Firewall, Network, Trace};
+use smartnode_api::types::{
+    Answer, CreateNetwork, Firewall, Floating, Network, NetworkReach, PutFloating, SetRoutes, Trace,
+};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::flags::{ListArgs, PlainListArgs};
@@ -40,12 +42,46 @@ pub enum NetworkCommand {
         #[arg(long, conflicts_with = "rules")]
         clear: bool,
     },
+    /// Replace the networks with which one exchanges packets; without any, show the present ones
+    Routes {
+        /// Name of the network.
+        name: String,
+        /// All other networks, as NETWORK or TENANT/NETWORK. That of another tenant has to name this one, too.
+        #[arg(value_name = "TO")]
+        to: Vec<String>,
+        /// Remove all routes
+        #[arg(long, conflicts_with = "to")]
+        clear: bool,
+    },
+    /// Make an address that leads to the first of some machines that runs, or change its machines
+    Float(FloatArgs),
+    /// Delete a floating address
+    Unfloat {
+        /// Name of the address.
+        name: String,
+    },
     /// Delete a network that has no machines
     #[command(visible_alias = "rm")]
     Delete {
         /// Name of the network.
         name: String,
     },
+}
+
+/// `network float`.
+#[derive(Debug, Args)]
+pub struct FloatArgs {
+    /// Name of the address, by which machines find it.
+    name: String,
+    /// Its machines, the preferred one first.
+    #[arg(required = true, value_name = "MACHINE")]
+    machines: Vec<String>,
+    /// Its network
+    #[arg(long, default_value = "default", value_name = "NAME")]
+    network: String,
+    /// The address, one of each subnet (repeatable) [default: the present one, or a free one]
+    #[arg(long = "address", value_name = "IP")]
+    addresses: Vec<String>,
 }
 
 /// `network trace`.
@@ -77,6 +113,9 @@ pub struct CreateNetworkArgs {
     /// Firewall rule, such as "allow in tcp 80 from 10.0.0.0/24" (repeatable; the first rule that matches decides)
     #[arg(long, value_name = "RULE")]
     pub firewall: Vec<String>,
+    /// For operators: put its machines on the LAN at this interface of their hosts; --subnet is then the LAN's
+    #[arg(long, value_name = "INTERFACE", requires = "subnets", conflicts_with = "firewall")]
+    pub attach: Option<String>,
 }
 
 /// The value of `--mtu`; none is `auto`.
@@ -113,8 +152,8 @@ pub async fn run(session: &mut Session, command: NetworkCommand) -> Result<(), C
     let output = session.global.output;
     let path = |session: &Session, name: &str| session.tenant_path(&format!("networks/{}", segment(name)));
     match command {
-        NetworkCommand::Create(CreateNetworkArgs { name, subnets, mtu, firewall }) => {
-            let body = CreateNetwork { name, subnets, ipv6: false, mtu: mtu.0, firewall };
+        NetworkCommand::Create(CreateNetworkArgs { name, subnets, mtu, firewall, attach }) => {
+            let body = CreateNetwork { name, subnets, ipv6: false, mtu: mtu.0, firewall, attach };
             let network: Network = session.write(Method::POST, &session.tenant_path("networks"), &body).await?;
             output::one(output, &network, &network.name, || format!("{}\n", network.name))
         }
@@ -137,12 +176,41 @@ pub async fn run(session: &mut Session, command: NetworkCommand) -> Result<(), C
             let network: Network = session.write(Method::PUT, &path, &Firewall { rules }).await?;
             output::one(output, &network, &network.name, || format!("{}\n", network.name))
         }
+        NetworkCommand::Routes { name, to, clear } => {
+            let reach = match to.is_empty() && !clear {
+                true => session.client.get::<Answer<Network>>(&path(session, &name)).await?.item.reach,
+                false => {
+                    session.write(Method::PUT, &format!("{}/routes", path(session, &name)), &SetRoutes { to }).await?
+                }
+            };
+            output::one(output, &reach.routes, &name, || routes_text(&reach))
+        }
+        NetworkCommand::Float(FloatArgs { name, machines, network, addresses }) => {
+            let path = session.tenant_path(&format!("floating/{}", segment(&name)));
+            let floating: Floating =
+                session.write(Method::PUT, &path, &PutFloating { network, machines, addresses }).await?;
+            output::one(output, &floating, &name, || output::lines(&floating.addresses))
+        }
+        NetworkCommand::Unfloat { name } => {
+            session
+                .write_only(Method::DELETE, &session.tenant_path(&format!("floating/{}", segment(&name))), &json!({}))
+                .await?;
+            session.say_done(&format!("the floating address {name} is deleted"))
+        }
         NetworkCommand::Delete { name } => {
             session.confirm(&format!("Delete the network {name} of tenant {}", session.global.tenant()))?;
             session.write_only(Method::DELETE, &path(session, &name), &json!({})).await?;
             session.say_done(&format!("network {name} is deleted"))
         }
     }
+}
+
+fn routes_text(reach: &NetworkReach) -> String {
+    let state = |subnets: &[String]| {
+        if subnets.is_empty() { "waits until it names this network, too".into() } else { subnets.join(" ") }
+    };
+    let rows: Vec<_> = reach.routes.iter().map(|route| vec![route.to.clone(), state(&route.subnets)]).collect();
+    output::table(&["to", "subnets"], &rows)
 }
 
 /// Traces a packet. Fails if the packet would not arrive, so that scripts can use the exit code.

@@ -1,4 +1,4 @@
-//! `node list`, `inspect`, `cordon`, `uncordon`, `drain`, `balance` and `remove`.
+//! `node list`, `inspect`, `add`, `upgrade`, `cordon`, `uncordon`, `drain`, `balance` and `remove`.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
 use smartnode_api::client::segment;
-use smartnode_api::types::{Answer, BalanceNodes, Node, Operation, Pressure};
+use smartnode_api::types::{Answer, BalanceNodes, Node, Operation, Pressure, Role};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
@@ -29,6 +29,10 @@ pub enum NodeCommand {
     List(ListArgs),
     /// Show one node
     Inspect(NodeName),
+    /// Install smartnode on a host by SSH, and join it: node add root@203.0.113.7
+    Add(super::hosts::AddArgs),
+    /// Take all nodes through an upgrade by SSH, one after the other; stops at the first that is not well
+    Upgrade(super::hosts::UpgradeArgs),
     /// Place no new machines on a node
     Cordon(NodeName),
     /// Place machines on a node again, and end its drain
@@ -110,6 +114,8 @@ impl Row for Node {
         "pressure",
         "address",
         "id",
+        "kernel",
+        "due",
     ];
     fn name(&self) -> String {
         self.name.clone()
@@ -122,11 +128,11 @@ impl Row for Node {
         }
         if self.draining {
             state.push_str(",draining");
-        } else if self.cordoned {
+        } else if self.cordoned && self.role != Role::Witness {
             state.push_str(",cordoned");
         }
         // A host that cannot run machines offers no capacity.
-        let none = self.capacity.memory_bytes == 0;
+        let none = self.capacity.memory_bytes == 0 || self.role == Role::Witness;
         let of = |free: String, all: String| format!("{free} of {all}");
         vec![
             self.name.clone(),
@@ -149,8 +155,18 @@ impl Row for Node {
             self.gossip.as_ref().and_then(|gossip| gossip.pressure).map_or_else(|| "-".into(), pressure),
             self.address.clone(),
             self.id.chars().take(10).collect(),
+            self.gossip.as_ref().map(|it| it.kernel.clone()).filter(|it| !it.is_empty()).unwrap_or_else(|| "-".into()),
+            due(self),
         ]
     }
+}
+
+/// What `node upgrade` would be good for: a program that is older than this one, a reboot for which packages ask.
+fn due(node: &Node) -> String {
+    let is_old = |version: &str| super::hosts::is_older(version, env!("CARGO_PKG_VERSION"));
+    let due = node.gossip.iter().flat_map(|it| [("upgrade", is_old(&it.version)), ("reboot", it.reboot_due)]);
+    let due: Vec<&str> = due.filter_map(|(what, is_due)| is_due.then_some(what)).collect();
+    if due.is_empty() { "-".into() } else { due.join(",") }
 }
 
 /// Most volumes that a message lists.
@@ -191,6 +207,8 @@ pub async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliE
             let node: Answer<Node> = session.client.get(&path(&args.node, "")).await?;
             output::inspect(output, &node, &node.item.name)
         }
+        NodeCommand::Add(args) => super::hosts::add(session, args).await,
+        NodeCommand::Upgrade(args) => super::hosts::upgrade(session, args).await,
         NodeCommand::Cordon(args) => {
             let node: Answer<Node> = session.write(Method::POST, &path(&args.node, "/cordon"), &none).await?;
             output::one(output, &node, &node.item.name, || format!("{}\n", node.item.name))

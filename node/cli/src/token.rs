@@ -50,10 +50,21 @@ fn role(text: &str) -> Result<TokenRole, String> {
     match (text, text.parse()) {
         ("voter", _) => Ok(TokenRole::Node(Role::Voter)),
         ("worker", _) => Ok(TokenRole::Node(Role::Worker)),
+        ("witness", _) => Ok(TokenRole::Node(Role::Witness)),
         (_, Ok(role)) => Ok(TokenRole::Access(role)),
         _ => {
-            Err("expected voter or worker; with --api viewer, deployer, member, admin, operator or auditor".to_owned())
+            Err("expected voter or worker, or witness; with --api viewer, deployer, member, admin, operator or auditor"
+                .to_owned())
         }
+    }
+}
+
+/// The role of a node.
+pub fn node_role(text: &str) -> Result<Role, String> {
+    if let Ok(TokenRole::Node(role)) = role(text) {
+        Ok(role)
+    } else {
+        Err("expected voter, worker or witness".to_owned())
     }
 }
 
@@ -63,8 +74,8 @@ pub struct CreateArgs {
     /// Create a token of the admin API, which admits no hosts: it lets its holder use a tenant, or the cluster
     #[arg(long)]
     api: bool,
-    /// Role of the new nodes: voter (may vote and holds the CA key) or worker (only runs machines) [default: voter]; with --api
-    /// viewer, deployer, member or admin of the tenant, or operator or auditor of the cluster
+    /// Role of the new nodes: voter (may vote and holds the CA key), worker (only runs machines) or witness (the third vote
+    /// of two hosts) [default: voter]; with --api viewer, deployer, member or admin of the tenant, or operator or auditor of the cluster
     #[arg(long, value_parser = role, value_name = "ROLE")]
     role: Option<TokenRole>,
     /// How long the token is valid [default: 1h; with --api 90d]

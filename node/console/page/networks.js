@@ -1,6 +1,6 @@
 // Networks: who is in them, who reaches whom, what is dropped, and the paths between nodes.
 import { S, T, change, cli, get, items, one, seesCluster } from './state.js';
-import { h, answer, command, listing, mark, missing, onNode, opens, page, section, state, table, to } from './parts.js';
+import { h, answer, command, facts, listing, mark, missing, onNode, opens, page, section, state, table, to } from './parts.js';
 import { simple } from './form.js';
 import { lines, named, number, words } from './words.js';
 
@@ -23,6 +23,8 @@ function network(name) {
   return page(name, { up: ['networks'], sub: n.subnets.join(', '), acts: [opens('Delete', 'member', ['network-delete', name]), opens('Firewall', 'member', ['network-firewall', name], 'main')] },
     nodes.filter((it) => it.trouble).map((it) => answer('warn', `${it.node}: ${it.trouble}`)),
     section('Machines', null, n.members.length ? table('Machines', ['Machine', 'Addresses', seesCluster() && 'Node'], n.members, (m) => [to('machines', m.machine), m.addresses.join(', '), onNode(m.node)]) : h('p.soft', 'None.')),
+    n.reach && section('Other ways in', null, facts([['On the LAN at', n.reach.attached], ['Routes', n.reach.routes?.map((it) => it.to).join(', ')],
+      ['Floating addresses', n.reach.floating?.map((it) => `${it.name} (${it.addresses.join(', ')})`).join(', ')], ['VPN clients', n.reach.vpn_clients?.join(', ')]])),
     section('Firewall', null, n.firewall.length ? h('ol.rows', n.firewall.map((rule) => h('li', rule))) : h('p.soft', 'No rules.')), trace(n),
     drops.length > 0 && section('Dropped frames', null, table('Dropped frames', ['Node', 'Why', '#Frames'], drops)),
     paths.length > 0 && section('Paths between nodes', null, table('Paths', ['From', 'To', 'Way', '#Round trip', '#Packets', '#Lost', '#MTU'], paths)));

@@ -11,7 +11,7 @@ const path = (name, rest = '') => `v1/nodes/${encodeURIComponent(name)}${rest}`;
 export function nodeState(n) {
   if (n.liveness === 'down' || n.liveness === 'unknown') return n.absent_until_ms > S.now ? ['off', 'absent'] : [status()?.writable ? 'bad' : 'unknown', 'not reached'];
   if (n.liveness === 'suspect') return ['warn', 'suspect'];
-  return n.draining && n.machines ? ['busy', 'draining'] : n.cordoned ? ['off', 'cordoned'] : ['ok', n.gossip?.raft === 'leader' ? 'leader' : n.role];
+  return n.draining && n.machines ? ['busy', 'draining'] : n.role === 'witness' ? ['ok', 'witness'] : n.cordoned ? ['off', 'cordoned'] : ['ok', n.gossip?.raft === 'leader' ? 'leader' : n.role];
 }
 
 // Nodes tell their load and their free memory; of the disk, only what is guaranteed is known.
@@ -47,7 +47,8 @@ function node(name) {
     ? table('Machines', ['Machine', 'State', '#Memory'], worstFirst(machines, stateOf), (m) => [to('machines', m.name), state(...stateOf(m, out)), bytes(m.status.memory_bytes)]) : h('p.soft', 'None.'))),
   h('div', section('Facts', null, facts([['Zone', n.zone], ['CPU', `${cores(given('cpu_millis'))} of ${cores(n.capacity.cpu_millis)} guaranteed`],
     ['Memory', `${bytes(given('memory_bytes'))} of ${bytes(n.capacity.memory_bytes)} guaranteed`], ['Disk', bytes(n.capacity.disk_bytes)], ['In the ledger', n.gossip?.raft],
-    ['Version', n.gossip?.version], ['Labels', joined(Object.entries(n.labels).map((pair) => pair.join('=')))], ['Only copies', n.last_copies?.join(', ')]]), command(bare('node', 'inspect', name))))));
+    ['Version', n.gossip?.version], ['Kernel', n.gossip?.kernel], ['Behind NAT at', n.gossip?.public_address],
+    ['Labels', joined(Object.entries(n.labels).map((pair) => pair.join('=')))], ['Only copies', n.last_copies?.join(', ')]]), command(bare('node', 'inspect', name))))));
 }
 
 export function nodesPage(name) {

@@ -39,7 +39,7 @@ use smartnode_member::address::{self, Advertised};
 use smartnode_member::cluster::Cluster;
 use smartnode_member::host::Host;
 use smartnode_member::start::{NodeConfig, StartError, known_peers, trusted};
-use smartnode_member::{clones, peers, renewal, trust};
+use smartnode_member::{anchors, clones, peers, renewal, trust};
 use smartnode_outward::Post;
 use smartnode_runtime::Runtime;
 use smartnode_settings::dir::{self, ClusterFile, DirError};
@@ -51,7 +51,7 @@ use smartnode_tend::troubles::{news, own};
 use smartnode_tend::{caretaker, services};
 use smartnode_traffic::overlay::driver::Overlay;
 use smartnode_traffic::publish::{self, Ports};
-use smartnode_traffic::{context as traffic, kv};
+use smartnode_traffic::{context as traffic, kv, vpn};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -324,10 +324,12 @@ impl Node {
         tasks.spawn(announce::announce(cluster.clone(), lease.clone(), hosting.offered, begun.declared));
         tasks.spawn(peers::remember_peers(cluster.clone(), seams.disk.clone(), begun.file));
         tasks.spawn(guard::rest_when_doubted(cluster.clone(), lease.clone()));
-        // Simulated hosts are never copies, and keep their addresses.
+        tasks.spawn(anchors::keep(cluster.clone(), hosting.host.clone()));
+        // Simulated hosts are never copies, keep their addresses, and have no sockets for VPN clients.
         if seams.disk.place().is_some() {
             tasks.spawn(clones::watch(cluster.clone()));
             tasks.spawn(address::follow_peers(cluster.clone()));
+            tasks.spawn(vpn::run(cluster.clone(), traffic.overlay.clone()));
         }
         if let Some(listen) = begun.follows {
             tasks.spawn(address::follow(cluster.clone(), seams.udp.clone(), listen));

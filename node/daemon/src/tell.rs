@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::gossip::Supplement;
-use fabric::model::{Capacity, MachineState, NodeState};
+use fabric::model::{Capacity, HostFacts, MachineState, NodeState};
 use smartnode_machines::hosting::Hosting;
 use smartnode_member::cluster::{Cluster, IMAGES_TOLD_MAX, pause};
 use smartnode_member::details;
@@ -34,11 +34,21 @@ pub async fn tell(cluster: Cluster, hosting: Hosting) {
             unready: details::unready(&observed),
             pressure,
             ailing: own::told(&cluster, &hosting),
+            host: facts(&cluster, &hosting),
         });
         if !pause(&cluster, TELL).await {
             return;
         }
     }
+}
+
+/// The facts of this host, once all nodes can read them.
+fn facts(cluster: &Cluster, hosting: &Hosting) -> HostFacts {
+    if cluster.ledger.read(|state| state.settings.feature_level < own::TOLD_AT) {
+        return HostFacts::default();
+    }
+    let (kernel, is_reboot_due) = hosting.host.kernel();
+    HostFacts { kernel, is_reboot_due, hidden: cluster.advertise.hidden() }
 }
 
 /// Whether two statements differ only in values that change all the time: the load of the host, and the index of its ledger.

@@ -21,7 +21,7 @@ use crate::storage::{Storage, Write};
 fn voter(peer: Peer) -> Result<(), Refusal> {
     match peer.role {
         Role::Voter => Ok(()),
-        Role::Worker => Err(Refusal::new("denied", "a worker has no replica of key-value stores")),
+        Role::Worker | Role::Witness => Err(Refusal::new("denied", "a worker has no replica of key-value stores")),
     }
 }
 

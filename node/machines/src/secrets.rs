@@ -4,7 +4,7 @@
 //! replaced when an operator changes the key. A node without the CA's key asks one that has it, to decrypt the secrets
 //! of a machine that it runs and to encrypt a client's value. It stores neither.
 
-pub(crate) mod keys;
+pub mod keys;
 pub mod policies;
 
 use fabric::ids::MachineId;

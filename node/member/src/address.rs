@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use fabric::model::NodeState;
+use fabric::model::{Hidden, NodeState};
 use fabric::seams::{Seams, Udp};
 use smartnode_settings::config::NodeOptions;
 use smartnode_settings::dir::{ClusterFile, HostNote};
@@ -32,6 +32,7 @@ const ANY_HOST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2,
 pub struct Advertised {
     address: watch::Sender<SocketAddr>,
     reached: watch::Sender<bool>,
+    hidden: watch::Sender<Option<Hidden>>,
 }
 
 impl fmt::Display for Advertised {
@@ -43,7 +44,11 @@ impl fmt::Display for Advertised {
 impl Advertised {
     /// The address at the node's start. It counts as reachable.
     pub fn new(address: SocketAddr) -> Self {
-        Advertised { address: watch::Sender::new(address), reached: watch::Sender::new(true) }
+        Advertised {
+            address: watch::Sender::new(address),
+            reached: watch::Sender::new(true),
+            hidden: watch::Sender::new(None),
+        }
     }
 
     /// The address.
@@ -59,6 +64,17 @@ impl Advertised {
     /// Notes whether peers can open connections to it. Returns whether that has changed.
     pub fn set_reached(&self, reached: bool) -> bool {
         self.reached.send_replace(reached) != reached
+    }
+
+    /// How this node is reached, if it is behind NAT.
+    pub fn hidden(&self) -> Option<Hidden> {
+        self.hidden.borrow().clone()
+    }
+
+    /// Notes that. Returns whether its public address has changed.
+    pub fn set_hidden(&self, hidden: Option<Hidden>) -> bool {
+        let ip = hidden.as_ref().map(|hidden| hidden.address.ip());
+        self.hidden.send_replace(hidden).map(|before| before.address.ip()) != ip
     }
 
     /// The address as this node gossips it: without a port while no peer can open a connection to it.

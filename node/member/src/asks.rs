@@ -265,7 +265,7 @@ where
 pub fn operator(peer: fabric::rpc::Peer) -> Result<(), Refusal> {
     match peer.role {
         fabric::model::Role::Voter => Ok(()),
-        fabric::model::Role::Worker => Err(Refusal::new("denied", "a worker reaches no machines of other nodes")
+        _ => Err(Refusal::new("denied", "a worker reaches no machines of other nodes")
             .hint("run the command on a node that was admitted as voter")),
     }
 }

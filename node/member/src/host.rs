@@ -51,6 +51,10 @@ pub trait Host: Debug + Send + Sync {
     fn lacks_for_networks(&self) -> Option<&'static str> {
         None
     }
+    /// The release of the kernel that runs, and whether installed packages ask for a reboot.
+    fn kernel(&self) -> (String, bool) {
+        (String::new(), false)
+    }
     /// Whether disk space is reserved on it.
     fn has_reserve(&self) -> bool {
         false
@@ -144,6 +148,11 @@ fn routes(text: &str) -> Vec<Subnet> {
 }
 
 impl Host for ThisHost {
+    fn kernel(&self) -> (String, bool) {
+        let release = proc_file("sys/kernel/osrelease");
+        let release = release.chars().filter(char::is_ascii_graphic).take(fabric::limits::KERNEL_BYTES_MAX).collect();
+        (release, std::fs::metadata("/run/reboot-required").is_ok())
+    }
     fn subnets(&self) -> Vec<Subnet> {
         routes(&proc_file("net/route"))
     }

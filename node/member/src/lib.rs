@@ -6,6 +6,7 @@
 
 pub mod address;
 pub mod admission;
+pub mod anchors;
 pub mod asks;
 mod calls;
 pub mod clock;

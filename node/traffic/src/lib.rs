@@ -8,3 +8,4 @@ pub mod door;
 pub mod kv;
 pub mod overlay;
 pub mod publish;
+pub mod vpn;

@@ -1,7 +1,10 @@
 //! Standing orders of the cluster and its tenants: sinks, mutes, prices, budgets, retention of logs, the provider of logins,
-//! and domains behind a login. Also what nodes report about them, and about usage.
+//! domains behind a login, and what else than machines is in networks. Also what nodes report about them, and about usage.
 
-use fabric::model::{AccessRole, Name, UsageRecordV1};
+use std::net::IpAddr;
+
+use fabric::ids::{Digest, MachineId, NodeId};
+use fabric::model::{AccessRole, Labels, Name, Subnet, UsageRecordV1};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The kinds of [`PolicyV1`].
@@ -21,6 +24,14 @@ pub enum PolicyKindV1 {
     Provider,
     /// Its name is a host.
     Door,
+    /// Has a name that its creator chooses.
+    Client,
+    /// Has a name that its creator chooses.
+    Floating,
+    /// Its name is a network's.
+    Routes,
+    /// Its name is a network's.
+    Lan,
 }
 /// Current version of a policy's kind.
 pub type PolicyKind = PolicyKindV1;
@@ -113,6 +124,47 @@ pub struct ProviderV1 {
 /// Current version of a provider.
 pub type Provider = ProviderV1;
 
+/// A laptop or phone that is in a network by WireGuard.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct VpnClientV1 {
+    /// Its network.
+    pub network: Name,
+    /// Its public key.
+    pub key: [u8; 32],
+    /// Its addresses, one of each subnet. The ledger assigns those that a request leaves out.
+    pub addresses: Vec<IpAddr>,
+    /// Its labels, for rules of firewalls.
+    pub labels: Labels,
+    /// The nodes that its configuration names. The first one carries its packets.
+    pub gateways: Vec<NodeId>,
+    /// Who has made it, as the audit names them. The ledger sets this.
+    pub owner: String,
+}
+/// Current version of a client.
+pub type VpnClient = VpnClientV1;
+
+impl VpnClientV1 {
+    /// The id under which it is an endpoint of its network, like a machine.
+    pub fn id(&self) -> MachineId {
+        let mut id = MachineId::default();
+        id.0.copy_from_slice(&Digest::of(&self.key).0[..16]);
+        id
+    }
+}
+
+/// An address that leads to the first of some machines that runs.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct FloatingV1 {
+    /// Its network.
+    pub network: Name,
+    /// The address in each subnet. The ledger assigns those that a request leaves out.
+    pub addresses: Vec<IpAddr>,
+    /// Names of the machines, the preferred one first.
+    pub machines: Vec<Name>,
+}
+/// Current version of a floating address.
+pub type Floating = FloatingV1;
+
 /// A standing order.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum PolicyV1 {
@@ -130,6 +182,14 @@ pub enum PolicyV1 {
     Provider(ProviderV1),
     /// Front doors let only the tenant's people through to this host.
     Door,
+    /// See [`VpnClientV1`].
+    Client(VpnClientV1),
+    /// See [`FloatingV1`].
+    Floating(FloatingV1),
+    /// The networks, by tenant and name, with which a network agrees to exchange packets.
+    Routes(Vec<(Name, Name)>),
+    /// The machines of a network are on the LAN at this interface of their hosts.
+    Lan { interface: String },
 }
 /// Current version of a policy.
 pub type Policy = PolicyV1;
@@ -145,6 +205,10 @@ impl PolicyV1 {
             Policy::Logs { .. } => PolicyKind::Logs,
             Policy::Provider(_) => PolicyKind::Provider,
             Policy::Door => PolicyKind::Door,
+            Policy::Client(_) => PolicyKind::Client,
+            Policy::Floating(_) => PolicyKind::Floating,
+            Policy::Routes(_) => PolicyKind::Routes,
+            Policy::Lan { .. } => PolicyKind::Lan,
         }
     }
 }
@@ -177,6 +241,10 @@ pub enum PolicyAskV1 {
     Note(Vec<StandingV1>),
     /// Records that a node has closed. Its batches have rising numbers, by which a repeated one counts once.
     Usage { batch: u64, records: Vec<UsageRecordV1> },
+    /// A gateway carries the packets of a VPN client from now on, if the client's record still has this revision.
+    Carry { client: PolicyKeyV1, revision: u64 },
+    /// Makes a network on a LAN.
+    Attach { key: PolicyKeyV1, interface: String, subnets: Vec<Subnet>, mtu: u16 },
 }
 /// Current version of such a request.
 pub type PolicyAsk = PolicyAskV1;
@@ -187,6 +255,9 @@ impl PolicyAskV1 {
         match (self, self.key().map(|key| key.kind)) {
             (PolicyAsk::Note(_), _) => "note-policies",
             (PolicyAsk::Test(_), _) => "test-sink",
+            (PolicyAsk::Carry { .. }, _) => "carry-vpn-client",
+            (PolicyAsk::Delete(_), Some(PolicyKind::Client)) => "delete-vpn-client",
+            (PolicyAsk::Delete(_), Some(PolicyKind::Floating)) => "delete-floating-address",
             (PolicyAsk::Delete(_), Some(PolicyKind::Sink)) => "delete-sink",
             (PolicyAsk::Delete(_), Some(PolicyKind::Mute)) => "unmute-alarm",
             (PolicyAsk::Delete(_), Some(PolicyKind::Budget)) => "delete-budget",
@@ -199,6 +270,10 @@ impl PolicyAskV1 {
             (_, Some(PolicyKind::Logs)) => "set-log-retention",
             (_, Some(PolicyKind::Provider)) => "set-sso",
             (_, Some(PolicyKind::Door)) => "require-login",
+            (_, Some(PolicyKind::Client)) => "create-vpn-client",
+            (_, Some(PolicyKind::Floating)) => "put-floating-address",
+            (_, Some(PolicyKind::Routes)) => "set-routes",
+            (_, Some(PolicyKind::Lan)) => "attach-network",
             (_, None) => "report-usage",
         }
     }
@@ -208,7 +283,8 @@ impl PolicyAskV1 {
     pub fn key(&self) -> Option<&PolicyKey> {
         match self {
             PolicyAsk::Put { key, .. } | PolicyAsk::Delete(key) | PolicyAsk::Test(key) => Some(key),
-            PolicyAsk::Note(_) | PolicyAsk::Usage { .. } => None,
+            PolicyAsk::Attach { key, .. } => Some(key),
+            PolicyAsk::Note(_) | PolicyAsk::Usage { .. } | PolicyAsk::Carry { .. } => None,
         }
     }
 

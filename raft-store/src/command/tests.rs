@@ -175,12 +175,17 @@ fn samples_of_policies() -> Vec<Command> {
         Policy::Logs { bytes: 4, for_ms: 5 },
         Policy::Provider(provider),
         Policy::Door,
+        client("lan", 1, vec![[10, 0, 0, 9].into()]),
+        Policy::Floating(Floating { network: name("lan"), addresses: vec![], machines: vec![name("db")] }),
+        routes(&["sub/lan"]),
     ];
     let standing = Standing { key: key(PolicyKind::Sink), revision: 6, mark: 7, trouble: Some(text("away")) };
     let others = [
         PolicyAsk::Delete(key(PolicyKind::Sink)),
         PolicyAsk::Test(key(PolicyKind::Sink)),
         PolicyAsk::Note(vec![standing]),
+        PolicyAsk::Carry { client: key(PolicyKind::Client), revision: 8 },
+        PolicyAsk::Attach { key: key(PolicyKind::Lan), interface: text("eth0"), subnets: vec![], mtu: 1_500 },
     ];
     let asks = policies.into_iter().map(|it| PolicyAsk::Put { key: key(it.kind()), policy: it }).chain(others);
     asks.map(policy).chain([put_sink(None, Topic::Logs), usage(8, "sub", 9)]).collect()
@@ -359,9 +364,14 @@ set-budget 91853cd49f
 set-log-retention e808468bb4
 set-sso 02e921d756
 require-login 8bcd1e09d2
+create-vpn-client d5e5c28fd8
+put-floating-address 87bc17e7c6
+set-routes 6de9c81622
 delete-sink 4d9df1a04a
 test-sink 6e118013cf
 note-policies 73fa2e2cc2
+carry-vpn-client fb0b840807
+attach-network 8c257c43f1
 put-sink 2aa1ea3261
 report-usage 404f0ac76c
 ";

@@ -14,8 +14,8 @@ pub(super) async fn drive(inner: Weak<Inner>, mut growth: watch::Receiver<u64>, 
     let most = (entries * ENTRY_BYTES).div_ceil(LOG_GROWTH_STEP);
     let mut compacted = 0;
     while let Ok(steps) = growth.wait_for(|steps| steps - compacted >= most).await.map(|steps| *steps) {
-        let Some(raft) = inner.upgrade().map(|ledger| ledger.raft.clone()) else { return };
-        match compact(&raft).await {
+        let Some((raft, is_blind)) = inner.upgrade().map(|it| (it.raft.clone(), it.shared.is_blind())) else { return };
+        match compact(&raft, is_blind).await {
             Some(true) => compacted = steps,
             Some(false) => {
                 tracing::warn!("no snapshot within {SNAPSHOT_TIMEOUT:?}, and the log grows: is the disk slow?")
@@ -25,8 +25,9 @@ pub(super) async fn drive(inner: Weak<Inner>, mut growth: watch::Receiver<u64>, 
     }
 }
 
-/// Whether the log was compacted in time; none when openraft has stopped.
-async fn compact(raft: &Raft) -> Option<bool> {
+/// Whether the log was compacted in time; none when openraft has stopped. A witness keeps the entries since its former
+/// snapshot, since they are all that it can give a voter that is behind.
+async fn compact(raft: &Raft, is_witness: bool) -> Option<bool> {
     let before = raft.metrics().borrow_watched().clone();
     let mut snapshot = before.snapshot;
     if before.last_applied > snapshot {
@@ -37,7 +38,7 @@ async fn compact(raft: &Raft) -> Option<bool> {
         let Ok(now) = newer else { return Some(false) };
         snapshot = now.snapshot;
     }
-    if let Some(last) = snapshot {
+    if let Some(last) = if is_witness { before.snapshot } else { snapshot } {
         raft.trigger().purge_log(last.index).await.ok()?;
     }
     Some(true)

@@ -31,6 +31,7 @@ use crate::tuning::{
     RETRY_MIN,
 };
 use crate::types::Member;
+use crate::witness;
 
 /// The request for the next page.
 struct Want {
@@ -55,7 +56,7 @@ impl Ledger {
     pub fn mine(&self) -> Mine {
         let fed = self.inner.view.borrow().clone();
         let own = self.inner.own_view(self.inner.me);
-        if own.at >= fed.at { own } else { (*fed).clone() }
+        if own.at >= fed.at && !self.inner.shared.is_blind() { own } else { (*fed).clone() }
     }
 
     /// The ports on which every node listens, and the machines to which they lead.
@@ -93,14 +94,16 @@ impl Inner {
             voter,
         };
         let voters: BTreeSet<Member> = machine.membership.voter_ids().collect();
-        let nodes = machine.membership.nodes();
+        let nodes = machine.membership.nodes().filter(|(_, joined)| *joined != witness::MARK);
         nodes.map(|(id, joined)| member(id.0, joined, voters.contains(id))).collect()
     }
 
     fn own_view(&self, node: NodeId) -> Mine {
         let members = self.members();
         let machine = self.shared.read();
-        Mine::of(&machine.state, node, machine.at(), members)
+        let voters = machine.membership.voter_ids().map(|member| member.0);
+        let witnesses = voters.filter(|node| witness::is_marked(machine.membership.membership(), *node)).collect();
+        Mine { witnesses, ..Mine::of(&machine.state, node, machine.at(), members) }
     }
 
     /// Serves [`PAGE`].
@@ -240,7 +243,7 @@ impl Inner {
         } else {
             self.server_metrics().membership_config.nodes().map(|(member, _)| member.0).collect()
         };
-        members.retain(|node| *node != self.me);
+        members.retain(|node| *node != self.me && !self.is_witness(*node));
         members
     }
 
@@ -257,7 +260,7 @@ impl Inner {
                 sources.push(node);
             }
         }
-        sources.retain(|node| *node != self.me);
+        sources.retain(|node| *node != self.me && !self.is_witness(*node));
         sources
     }
 
@@ -410,7 +413,7 @@ impl Inner {
     /// node that never had more than its feed reads the feed; a node that reads a copy of the whole state fetches a new
     /// one.
     async fn show(&self, at: (u64, u64)) -> bool {
-        if self.replica().is_none() && self.shared.read().applied.is_none() {
+        if self.shared.is_blind() || (self.replica().is_none() && self.shared.read().applied.is_none()) {
             self.saw(at.1);
             return true;
         }

@@ -57,6 +57,7 @@ use crate::store::{AppliedEntry, LogStore, Raft, Shared, StateMachine, Store};
 use crate::time::ClusterClock;
 use crate::tuning::{self, CLOSE_TIMEOUT, FORWARD_QUEUE, FORWARDS_IN_FLIGHT};
 use crate::types::{Member, TC};
+use crate::witness;
 
 /// Configuration of the ledger.
 #[derive(Debug, Clone)]
@@ -200,11 +201,14 @@ impl Registration {
             let store = Store::open(&*seams.disk, &*seams.entropy, config.begun)?;
             let machine = StateMachine::load(store.clone(), seams.clock.clone(), config.follows)?;
             let shared = machine.shared.clone();
+            if config.role != Role::Voter {
+                shared.make_blind();
+            }
             let log = LogStore::new(store.clone(), seams.disk.clone(), shared.halt.clone());
             let (writer, growth) = (log.ended(), store.growth());
             let snapshot_every = self.snapshot_every.unwrap_or_else(|| tuning::snapshot_every(config.node));
             let pace = Pace::new();
-            let network = Network::new(config.node, rpc.clone(), pace.clone());
+            let network = Network::new(config.node, rpc.clone(), pace.clone(), shared.clone());
             // openraft's randomness is task-local and seeded here, so that the simulator controls it. Later calls of
             // openraft draw no random numbers in the caller's task.
             let seed = u64::from_le_bytes(draw::<8>(&*seams.entropy));
@@ -216,11 +220,11 @@ impl Registration {
                 None => StartError::Halted(error.to_string()),
             })?;
             let view = Mine::load(&*seams.disk, config.node).unwrap_or_default();
-            let seen = view.at.1.max(shared.read().applied_index());
+            let seen = view.at.1.max(if shared.is_blind() { 0 } else { shared.read().applied_index() });
             let (forward, queue) = mpsc::channel(FORWARD_QUEUE);
             let inner = Arc::new(Inner {
                 me: config.node,
-                server: Server::new(raft.clone(), shared.halt.clone(), store.vote_waits()),
+                server: Server::new(raft.clone(), shared.clone(), store.vote_waits()),
                 raft,
                 pace,
                 syncs: store.syncs_counter(),
@@ -287,11 +291,12 @@ impl Ledger {
         let machine = self.inner.shared.read();
         // The view of the feed is only a part of the state, so a node with a whole state shows that, even if it is
         // older.
-        match fetched.or(fed.filter(|_| machine.applied.is_none())) {
+        match fetched.or(fed.filter(|_| machine.applied.is_none() || self.inner.shared.is_blind())) {
             Some(copy) if copy.at > machine.at() => {
                 drop(machine);
                 look(copy.at.1, &copy.state)
             }
+            _ if self.inner.shared.is_blind() => look(0, &machine.state),
             _ => look(machine.applied_index(), &machine.state),
         }
     }
@@ -383,7 +388,9 @@ impl Inner {
         self.spawn(voting::drive(weak.clone()));
         self.spawn(ticking::drive(weak.clone()));
         self.spawn(leasing::drive(weak.clone()));
-        self.spawn(feeding::tell(weak.clone()));
+        if !self.shared.is_blind() {
+            self.spawn(feeding::tell(weak.clone()));
+        }
         self.spawn(feeding::follow(weak.clone()));
     }
 
@@ -431,8 +438,15 @@ impl Inner {
         self.shared.halt.reason()
     }
 
-    /// Whether this node is the leader, as far as it knows.
+    /// Whether this node is the leader, as far as it knows. A witness that was elected does none of a leader's work.
     fn leads(&self) -> bool {
-        self.halted().is_none() && self.raft.is_leader()
+        self.halted().is_none() && self.raft.is_leader() && !self.shared.is_blind()
+    }
+
+    /// Whether a member is a witness, which must be sent no requests.
+    fn is_witness(&self, node: NodeId) -> bool {
+        let metrics = self.raft.server_metrics();
+        let is_marked = witness::is_marked(metrics.borrow_watched().membership_config.membership(), node);
+        is_marked || self.view.borrow().witnesses.contains(&node)
     }
 }

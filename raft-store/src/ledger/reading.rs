@@ -115,9 +115,9 @@ impl Inner {
     }
 
     async fn wait_visible(&self, index: u64, deadline: Instant) -> Result<(), LedgerError> {
-        if self.part() == Part::Spare && self.shared.read().applied_index() < index {
+        if self.shared.is_blind() || (self.part() == Part::Spare && self.shared.read().applied_index() < index) {
             match self.role {
-                Role::Worker => self.wait_fed(index, deadline).await?,
+                Role::Worker | Role::Witness => self.wait_fed(index, deadline).await?,
                 Role::Voter => self.refresh(Duration::MAX, index).await?,
             }
         } else {

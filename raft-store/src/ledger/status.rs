@@ -17,6 +17,7 @@ use crate::state::State;
 use crate::tuning::CUT_OFF;
 use crate::types::Member;
 use crate::voters;
+use crate::witness::is_marked;
 
 /// A node's role in Raft.
 pub type Part = RaftRole;
@@ -36,8 +37,10 @@ pub struct LedgerStatus {
     pub committed: u64,
     /// The cluster's epoch (it grows when an operator rebuilds a lost quorum).
     pub epoch: u64,
-    /// The voters; both the old and the new ones while they change.
+    /// The voters, without witnesses; both the old and the new ones while they change.
     pub voters: Vec<NodeId>,
+    /// Witnesses that vote. They have no replica, and answer no requests.
+    pub witnesses: Vec<NodeId>,
     /// The voters are being changed. Until the change is committed, both the old and the new ones are needed.
     pub changing: bool,
     /// Members that follow the log without a vote.
@@ -118,6 +121,8 @@ impl Inner {
         if part == Part::Spare {
             return self.spare_status(&alive, metrics.current_term);
         }
+        let all: Vec<NodeId> = membership.voter_ids().map(|member| member.0).collect();
+        let (witnesses, voters) = all.iter().partition(|node| is_marked(membership, **node));
         LedgerStatus {
             part,
             leader: metrics.current_leader.map(|leader| leader.0).or(heard.hint),
@@ -125,16 +130,14 @@ impl Inner {
             applied,
             committed: metrics.cluster_committed.or(metrics.local_committed).map_or(0, |id| id.index).max(applied),
             epoch,
-            voters: membership.voter_ids().map(|member| member.0).collect(),
+            voters,
+            witnesses,
             changing: membership.get_joint_config().len() > 1
                 || metrics.membership_config.log_id() != metrics.committed_membership_config.log_id(),
-            standbys: membership.learner_ids().map(|member| member.0).collect(),
+            standbys: membership.learner_ids().map(|it| it.0).filter(|it| !is_marked(membership, *it)).collect(),
             unreachable: self.unreachable_voters(),
             tolerance: tolerance(&needed, &alive),
-            tolerance_words: {
-                let voters: Vec<NodeId> = membership.voter_ids().map(|member| member.0).collect();
-                self.tolerance_words(&voters, &alive)
-            },
+            tolerance_words: self.tolerance_words(&all, &alive),
             staleness: self.staleness(),
             halted: self.halted(),
         }
@@ -180,10 +183,10 @@ impl Inner {
         let view = self.view.borrow().clone();
         let own = self.shared.read().at();
         let heard = *self.heard();
-        let (voters, standbys): (Vec<NodeId>, Vec<NodeId>) = if view.at > own {
+        let (voters, mut standbys): (Vec<NodeId>, Vec<NodeId>) = if view.at > own {
             let (voters, standbys): (Vec<_>, Vec<_>) = view.members.iter().partition(|member| member.voter);
             let ids = |members: Vec<&LedgerMember>| members.into_iter().map(|member| member.node).collect();
-            (ids(voters), ids(standbys))
+            (view.witnesses.iter().copied().chain::<Vec<_>>(ids(voters)).collect(), ids(standbys))
         } else {
             let members = self.server_metrics().membership_config;
             let ids = |members: &mut dyn Iterator<Item = Member>| members.map(|member| member.0).collect();
@@ -191,6 +194,8 @@ impl Inner {
         };
         let set = voters.iter().copied().map(Member).collect();
         let (epoch, applied) = own.max(view.at);
+        let (witnesses, readers) = voters.iter().partition(|node| self.is_witness(**node));
+        standbys.retain(|node| !self.is_witness(*node));
         LedgerStatus {
             part: Part::Spare,
             leader: heard.hint,
@@ -201,7 +206,8 @@ impl Inner {
             unreachable: voters.iter().copied().filter(|node| !alive.contains(node)).collect(),
             tolerance: tolerance(&[set], alive),
             tolerance_words: self.tolerance_words(&voters, alive),
-            voters,
+            voters: readers,
+            witnesses,
             changing: false,
             standbys,
             staleness: self.staleness(),
@@ -218,7 +224,11 @@ impl Inner {
         }
         let heard = self.heard().at.is_some_and(|at| at.elapsed() < CUT_OFF);
         let membership = metrics.membership_config.membership();
-        if self.halted().is_some() || !heard || membership.get_node(&Member(self.me)).is_none() {
+        if self.halted().is_some()
+            || !heard
+            || self.shared.is_blind()
+            || membership.get_node(&Member(self.me)).is_none()
+        {
             Part::Spare
         } else if membership.voter_ids().any(|member| member.0 == self.me) {
             Part::Voter

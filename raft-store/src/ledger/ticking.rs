@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Inner;
 use crate::pace::USUAL;
-use crate::tuning::{HEARTBEAT, LEADER_SILENT};
+use crate::tuning::{HEARTBEAT, LEADER_SILENT, WITNESS_WAITS};
 
 /// Time-outs in percent of the normal ones. Beyond this the slowness is logged for operators.
 const SLOW: u32 = 300;
@@ -102,7 +102,8 @@ pub(super) async fn drive(inner: Weak<Inner>) {
         }
         let committed = ledger.raft.metrics().borrow_watched().committed_membership_config.clone();
         let state = duty(state, committed.voter_ids().any(|member| member.0 == ledger.me));
-        let silent = ledger.heard().at.is_none_or(|at| at.elapsed() >= LEADER_SILENT);
+        let patience = if ledger.shared.is_blind() { WITNESS_WAITS } else { LEADER_SILENT };
+        let silent = ledger.heard().at.is_none_or(|at| at.elapsed() >= patience);
         ledger.raft.runtime_config().tick(needed(state, silent));
         let pace = ledger.pace.clone();
         drop(ledger);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{PoisonError, Weak};
 
 use fabric::ids::NodeId;
-use fabric::model::NodeRecord;
+use fabric::model::{NodeRecord, Role};
 use fabric::rpc::Refusal;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, Instant as _, RaftMetrics};
@@ -17,6 +17,7 @@ use crate::command::{Actor, Command, Envelope};
 use crate::tuning::{CATCH_UP_ENTRIES, CHANGE_TIMEOUT, LEAVING, VOTERS_PERIOD};
 use crate::types::{Member, TC};
 use crate::voters::{self, Candidate, Change};
+use crate::witness;
 
 type Members = ChangeMembers<Member, String>;
 
@@ -30,8 +31,12 @@ pub(super) async fn drive(inner: Weak<Inner>) {
         // raise the feature level.
         let leads = metrics.borrow_watched().state.is_leader();
         if leads && ledger.halted().is_none() {
-            ledger.improve_members().await;
-            ledger.raise_level().await;
+            if ledger.shared.is_blind() {
+                ledger.hand_on().await;
+            } else {
+                ledger.improve_members().await;
+                ledger.raise_level().await;
+            }
             drop(ledger);
             sleep(VOTERS_PERIOD).await;
         } else {
@@ -44,6 +49,21 @@ pub(super) async fn drive(inner: Weak<Inner>) {
 }
 
 impl Inner {
+    /// As a witness that was elected: hands the leadership to a voter as soon as one has the whole log.
+    async fn hand_on(&self) {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let members = metrics.membership_config.membership();
+        let has_all = |member: &Member| {
+            let matched = metrics.replication.as_ref().and_then(|all| all.get(member).copied().flatten());
+            !witness::is_marked(members, member.0) && matched.map(|id| id.index) == metrics.last_log_index
+        };
+        let alive = self.surroundings.alive();
+        if let Some(heir) = members.voter_ids().filter(has_all).max_by_key(|member| alive.contains(&member.0)) {
+            // This fails only when openraft has ended.
+            let _ = self.raft.trigger().transfer_leader(heir).await;
+        }
+    }
+
     async fn improve_members(&self) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let effective = &metrics.membership_config;
@@ -59,12 +79,15 @@ impl Inner {
             voters: effective.membership().voter_ids().map(|member| member.0).collect(),
             learners: effective.membership().learner_ids().map(|member| member.0).collect(),
         };
-        let candidates = self.candidates(&metrics);
+        let mut candidates = self.candidates(&metrics);
+        voters::seat_witness(&membership, &mut candidates);
         let Some(change) = voters::plan(&membership, &candidates, &voters::Config::default()) else { return };
         tracing::info!(?change, "the ledger's members change");
         match change {
             Change::AddLearner(node) => {
-                let address = self.shared.read().state.nodes.get(&node).map(|record| record.address.clone());
+                let listed =
+                    |it: &NodeRecord| if it.role == Role::Voter { it.address.clone() } else { witness::MARK.into() };
+                let address = self.shared.read().state.nodes.get(&node).map(listed);
                 let nodes = BTreeMap::from([(Member(node), address.unwrap_or_default())]);
                 self.change("adding a standby", ChangeMembers::AddNodes(nodes)).await;
             }
@@ -169,7 +192,7 @@ impl Inner {
         nodes
             .map(|record| Candidate {
                 id: record.id,
-                role: record.role,
+                role: if machine.state.is_witness(record.id) { Role::Witness } else { record.role },
                 zone: record.zone.clone(),
                 alive: record.id == self.me || alive.contains(&record.id),
                 silent_for: silent_for(record.id),

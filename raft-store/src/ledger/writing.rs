@@ -161,7 +161,7 @@ impl Inner {
 
     /// Notes a hint about the leader. Returns whether it is new.
     pub(super) fn learn_leader(&self, hint: Option<NodeId>) -> bool {
-        let hint = hint.filter(|node| *node != self.me);
+        let hint = hint.filter(|node| *node != self.me && !self.is_witness(*node));
         let mut heard = self.heard();
         let news = hint.is_some() && heard.hint != hint;
         heard.hint = hint;
@@ -262,8 +262,8 @@ impl Inner {
     pub(super) fn leader_target(&self) -> Option<NodeId> {
         let known = self.server_metrics().current_leader.map(|leader| leader.0);
         let hint = self.heard().hint;
-        let not_me = |node: &NodeId| *node != self.me;
-        hint.or(known.filter(not_me)).or_else(|| {
+        let serves = |node: &NodeId| *node != self.me && !self.is_witness(*node);
+        hint.or(known.filter(serves)).or_else(|| {
             // No leader is known: try another member each time.
             let candidates = self.sources();
             let turn = self.turn.fetch_add(1, Ordering::Relaxed);
@@ -374,7 +374,10 @@ impl Inner {
 
     /// The leader, if it is another node.
     pub(super) fn other_leader(&self) -> Option<NodeId> {
-        self.server_metrics().current_leader.map(|leader| leader.0).filter(|node| *node != self.me)
+        self.server_metrics()
+            .current_leader
+            .map(|leader| leader.0)
+            .filter(|node| *node != self.me && !self.is_witness(*node))
     }
 
     pub(super) fn forget_leader(&self, node: NodeId) {
@@ -418,6 +421,9 @@ impl Inner {
 
     /// Proposes the writes of `origin`, if this node is the leader.
     async fn propose_for(&self, origin: NodeId, envelopes: &[Vec<u8>]) -> ForwardAnswerV1 {
+        if self.shared.is_blind() {
+            return ForwardAnswerV1 { answers: vec![WriteAnswerV1::NotLeader(self.other_leader()); envelopes.len()] };
+        }
         let mut answers = vec![WriteAnswerV1::Unknown; envelopes.len()];
         let mut proposals = Vec::with_capacity(answers.len());
         for (at, frame) in envelopes.iter().enumerate() {

@@ -134,7 +134,9 @@ impl State {
     pub(super) fn ask_access(&mut self, ask: &AccessAsk) -> Result<Outcome, Refusal> {
         match ask {
             AccessAsk::PutMember { tenant, name, role } => self.put_member(tenant, name, *role),
-            AccessAsk::RemoveMember { tenant, name } => self.remove_person(tenant, name),
+            AccessAsk::RemoveMember { tenant, name } => {
+                self.remove_person(tenant, name).inspect(|_| self.forget_clients(tenant, name))
+            }
             AccessAsk::CreateToken(order) => self.create_api_token(order),
             AccessAsk::RevokeToken { id } => match self.api_tokens.remove(id) {
                 Some(_) => Ok(Outcome::Removed),

@@ -39,8 +39,10 @@ impl State {
         match node.role {
             Role::Voter => Ok(()),
             Role::Worker if self.is_about(node.id, command) => Ok(()),
-            Role::Worker => Err(denied(format!("node {} is a worker and speaks for itself alone", node.name))
-                .hint("send the request to a node with role voter")),
+            Role::Worker | Role::Witness => {
+                Err(denied(format!("node {} is a worker and speaks for itself alone", node.name))
+                    .hint("send the request to a node with role voter"))
+            }
         }
     }
 

@@ -30,6 +30,7 @@ impl State {
         self.check_secrets()?;
         self.check_access()?;
         self.check_policies()?;
+        self.check_reach()?;
         self.check_deployments()?;
         self.check_walls()?;
         self.check_bounds()?;

@@ -37,7 +37,7 @@ impl Members {
         self.machines.is_empty() && self.services.is_empty()
     }
 
-    fn is_free(&self, address: &IpAddr) -> bool {
+    pub(super) fn is_free(&self, address: &IpAddr) -> bool {
         !self.addresses.contains_key(address) && !self.services.contains_key(address)
     }
 
@@ -104,7 +104,7 @@ impl State {
         networks.flat_map(|(vni, members)| members.addresses.iter().map(|(ip, machine)| (*vni, *ip, *machine)))
     }
 
-    fn network_of(&self, tenant: &Name, name: &Name) -> Result<&NetworkRecord, Refusal> {
+    pub(super) fn network_of(&self, tenant: &Name, name: &Name) -> Result<&NetworkRecord, Refusal> {
         check_name("network", name)?;
         self.network_by_name(tenant, name).ok_or_else(|| {
             Refusal::new(codes::NOT_FOUND, format!("tenant {tenant} has no network {name}"))
@@ -120,6 +120,18 @@ impl State {
         mtu: Option<u16>,
         firewall: &[FirewallRule],
     ) -> Result<Outcome, Refusal> {
+        self.create_any_network((tenant, name), subnets, mtu, firewall, false)
+    }
+
+    /// Makes a network. One that `is_lan` may have the addresses of nodes among its own.
+    pub(super) fn create_any_network(
+        &mut self,
+        (tenant, name): (&Name, &Name),
+        subnets: &[Subnet],
+        mtu: Option<u16>,
+        firewall: &[FirewallRule],
+        is_lan: bool,
+    ) -> Result<Outcome, Refusal> {
         check_name("name", name)?;
         self.tenant_of(tenant)?;
         check::network(subnets, mtu, firewall)?;
@@ -128,7 +140,7 @@ impl State {
                 .field("name", name)
                 .hint("choose another name, or delete that one first"));
         }
-        self.check_overlap(tenant, subnets)?;
+        self.check_overlap(tenant, subnets, is_lan)?;
         let own = self.networks_of(tenant).count();
         let vni = self.next_vni().filter(|_| own < NETWORKS_PER_TENANT_MAX && self.networks.len() < NETWORKS_MAX);
         let Some(vni) = vni else {
@@ -162,7 +174,7 @@ impl State {
     /// Refuses subnets that overlap. Two networks of a tenant may share a machine, which must be able to tell them
     /// apart. An overlap with the address of a node would make that node unreachable for machines. (The address of a
     /// node that is admitted later may be in a network. Then machines there reach the machine with that address.)
-    fn check_overlap(&self, tenant: &Name, subnets: &[Subnet]) -> Result<(), Refusal> {
+    fn check_overlap(&self, tenant: &Name, subnets: &[Subnet], is_lan: bool) -> Result<(), Refusal> {
         let overlap = |subnet: &Subnet, with: String| {
             Err(Refusal::new(codes::OVERLAP, format!("{subnet} overlaps {with}"))
                 .field("subnets", subnet)
@@ -174,7 +186,7 @@ impl State {
                 return overlap(subnet, format!("network {}", other.name));
             }
         }
-        for node in self.nodes.values() {
+        for node in self.nodes.values().filter(|_| !is_lan) {
             let Ok(address) = node.address.parse::<SocketAddr>() else { continue };
             if let Some(subnet) = subnets.iter().find(|subnet| subnet.contains(address.ip())) {
                 return overlap(subnet, format!("the address of node {}", node.name));
@@ -211,6 +223,7 @@ impl State {
                 .field("network", name)
                 .hint("delete it first"));
         }
+        self.clear_network(&network.clone())?;
         self.networks.remove(&vni);
         self.give_back_addresses(vni);
         if let Some(names) = self.index.network_names.get_mut(tenant) {
@@ -232,6 +245,7 @@ impl State {
         let network = self.network_of(tenant, name)?;
         check_revision(expected, network.revision)?;
         check::firewall(rules)?;
+        self.check_overlay(network, "firewall")?;
         let (vni, revision) = (network.vni, self.revision());
         match self.networks.get_mut(&vni) {
             Some(network) if network.firewall != rules => {
@@ -299,6 +313,16 @@ impl State {
         let nobody = Members::default();
         let members = self.index.members.get(&network.vni).unwrap_or(&nobody);
         let mac = Mac::of(machine, network.vni);
+        if self.lan_of(network).is_some() && wanted.addresses.len() < network.subnets.len() {
+            let name = &network.name;
+            return Err(Refusal::new(
+                codes::INVALID,
+                format!("network {name} is on a LAN, whose free addresses only you know"),
+            )
+            .field("networks", name)
+            .hint(format!("name one that its DHCP server does not give out: --network {name}:ADDRESS")));
+        }
+        let reserved: BTreeSet<IpAddr> = self.reserved_in(network).into_iter().map(|(address, _)| address).collect();
         for address in wanted.addresses.iter().copied().chain([IpAddr::V6(mac.link_local())]) {
             self.check_free(machine, network, members, address)?;
         }
@@ -317,11 +341,12 @@ impl State {
         };
         for (subnet, cursor) in network.subnets.iter().zip(&mut assigned.cursors) {
             let asked = wanted.addresses.iter().find(|address| subnet.contains(**address)).copied();
-            let address = asked.or_else(|| free_address(subnet, cursor, mac, members)).ok_or_else(|| {
-                Refusal::new(codes::LIMIT, format!("{subnet} of network {} is full", network.name))
-                    .field("networks", &network.name)
-                    .hint("delete machines of it, or make a network with a shorter prefix")
-            })?;
+            let address =
+                asked.or_else(|| free_address(subnet, cursor, mac, (members, &reserved))).ok_or_else(|| {
+                    Refusal::new(codes::LIMIT, format!("{subnet} of network {} is full", network.name))
+                        .field("networks", &network.name)
+                        .hint("delete machines of it, or make a network with a shorter prefix")
+                })?;
             assigned.interface.addresses.push(address);
         }
         Ok(assigned)
@@ -340,7 +365,10 @@ impl State {
                 format!("machine {name}")
             }
             (_, Some((_, service))) => format!("service {service}"),
-            _ => return Ok(()),
+            _ => match self.reserved_in(network).into_iter().find(|(reserved, _)| *reserved == address) {
+                Some((_, key)) => key.name.clone(),
+                None => return Ok(()),
+            },
         };
         let message = format!("{address} of network {} is {holder}'s", network.name);
         Err(Refusal::new(codes::EXISTS, message)
@@ -424,14 +452,19 @@ impl State {
 
 /// A free address of a subnet, with the matching `cursor`. In a subnet of 64 bits it is the address that the machine's
 /// own system derives from the gateway's router advertisement (RFC 4862, 5.5.3).
-fn free_address(subnet: &Subnet, cursor: &mut u64, mac: Mac, members: &Members) -> Option<IpAddr> {
+fn free_address(
+    subnet: &Subnet,
+    cursor: &mut u64,
+    mac: Mac,
+    (members, reserved): (&Members, &BTreeSet<IpAddr>),
+) -> Option<IpAddr> {
     if let (IpAddr::V6(base), 64) = (subnet.base(), subnet.prefix()) {
         let own = IpAddr::V6(mac.address_in(base));
-        if subnet.may_be_assigned(own) && members.is_free(&own) {
+        if subnet.may_be_assigned(own) && members.is_free(&own) && !reserved.contains(&own) {
             return Some(own);
         }
     }
-    let (number, address) = members.free_after(subnet, *cursor, &BTreeSet::new())?;
+    let (number, address) = members.free_after(subnet, *cursor, reserved)?;
     *cursor = number;
     Some(address)
 }

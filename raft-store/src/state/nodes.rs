@@ -30,10 +30,19 @@ impl State {
         check_capacity(&node.capacity)
     }
 
+    /// Whether a node was admitted as a witness. It is cordoned for good.
+    pub fn is_witness(&self, node: NodeId) -> bool {
+        self.settings.later.witnesses.contains(&node)
+    }
+
     pub(super) fn insert_node(&mut self, node: &NodeRecord, role: Role) -> Outcome {
+        let is_witness = role == Role::Witness;
+        if is_witness {
+            self.settings.later.witnesses.insert(node.id);
+        }
         let record = NodeRecord {
-            role,
-            cordoned: false,
+            role: if is_witness { Role::Worker } else { role },
+            cordoned: is_witness,
             draining: false,
             absent_until_ms: None,
             admitted_ms: self.now_ms(),
@@ -129,7 +138,7 @@ impl State {
         }
         let new = NodeRecord {
             labels,
-            cordoned: patch.cordoned.unwrap_or(node.cordoned),
+            cordoned: patch.cordoned.unwrap_or(node.cordoned) || self.is_witness(id),
             draining: patch.draining.unwrap_or(node.draining),
             zone: patch.zone.clone().unwrap_or_else(|| node.zone.clone()),
             address: patch.address.clone().unwrap_or_else(|| node.address.clone()),
@@ -210,6 +219,7 @@ impl State {
         let name = node.name.clone();
         self.index.node_names.remove(&name);
         self.nodes.remove(&id);
+        self.settings.later.witnesses.remove(&id);
         if claims.owned.is_empty() {
             // Otherwise its machines may run until the end of the absence, which a new leader must know, too.
             self.absences.remove(&id);

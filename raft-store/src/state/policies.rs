@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use fabric::limits::AUDIT_ENTRIES_MAX;
+use fabric::limits::{AUDIT_ENTRIES_MAX, NETWORKS_PER_TENANT_MAX};
 use fabric::model::Name;
 use fabric::records;
 use fabric::rpc::Refusal;
@@ -63,10 +63,14 @@ fn described(kind: PolicyKind) -> (&'static str, usize) {
         PolicyKind::Logs => ("retention", 1),
         PolicyKind::Provider => ("provider of logins", 1),
         PolicyKind::Door => ("login for the domain", 1_000),
+        PolicyKind::Client => ("VPN client", 250),
+        PolicyKind::Floating => ("floating address", 64),
+        PolicyKind::Routes => ("list of routes", NETWORKS_PER_TENANT_MAX),
+        PolicyKind::Lan => ("network on a LAN", NETWORKS_PER_TENANT_MAX),
     }
 }
 
-fn missing(key: &PolicyKey) -> Refusal {
+pub(super) fn missing(key: &PolicyKey) -> Refusal {
     let words = format!("there is no {} {}", described(key.kind).0, clip(&key.name, REASON_BYTES_MAX));
     Refusal::new(codes::NOT_FOUND, words.trim_end())
 }
@@ -131,12 +135,24 @@ impl State {
         let Some(key) = ask.key() else { return false };
         let is_within = |tenant: &Option<Name>| tenant.as_ref().is_some_and(|tenant| self.is_within(tenant, actor));
         let given = self.policies.get(key).filter(|_| matches!(key.kind, PolicyKind::Budget | PolicyKind::Logs));
-        is_within(&key.tenant) && given.is_none_or(|given| is_within(&given.by))
+        is_within(&key.tenant) && key.kind != PolicyKind::Lan && given.is_none_or(|given| is_within(&given.by))
     }
 
     pub(super) fn ask_policy(&mut self, actor: &Actor, ask: &PolicyAsk) -> Result<Outcome, Refusal> {
         match ask {
-            PolicyAsk::Put { key, policy } => self.put_policy(actor, key, policy)?,
+            PolicyAsk::Put { key, policy } => {
+                let policy = self.fit_to_network(actor, key, policy)?;
+                self.put_policy(actor, key, &policy)?;
+                self.mirror_routes(key);
+            }
+            PolicyAsk::Attach { key, interface, subnets, mtu } => {
+                self.create_lan(key, interface, subnets, *mtu)?;
+                self.put_policy(actor, key, &Policy::Lan { interface: interface.clone() })?;
+            }
+            PolicyAsk::Carry { client, revision } => self.carry_client(actor.node, client, *revision)?,
+            PolicyAsk::Delete(key) if matches!(key.kind, PolicyKind::Routes | PolicyKind::Lan) => {
+                return Err(Refusal::new(codes::INVALID, "this ends with its network"));
+            }
             PolicyAsk::Delete(key) => {
                 return self.policies.remove(key).map(|_| Outcome::Removed).ok_or_else(|| missing(key));
             }
@@ -158,7 +174,7 @@ impl State {
         let fits = match key.kind {
             PolicyKind::Sink | PolicyKind::Mute => true,
             PolicyKind::Prices | PolicyKind::Provider => key.tenant.is_none(),
-            PolicyKind::Budget | PolicyKind::Logs | PolicyKind::Door => key.tenant.is_some(),
+            _ => key.tenant.is_some(),
         };
         if !fits || policy.kind() != key.kind {
             return Err(Refusal::new(codes::INVALID, format!("this is no {what}")));

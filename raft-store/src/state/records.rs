@@ -30,6 +30,9 @@ pub struct LaterSettings {
     /// The ports of front doors, by node.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub doors: BTreeMap<NodeId, Vec<u16>>,
+    /// Workers that were admitted as witnesses.
+    #[serde(skip_serializing_if = "std::collections::BTreeSet::is_empty")]
+    pub witnesses: std::collections::BTreeSet<NodeId>,
 }
 
 /// Settings of the whole cluster, and the position up to which the state has applied the log.

@@ -116,7 +116,7 @@ fn takes(command: &Command) -> bool {
             DeployAsk::Begin(order) => !order.removes,
             ask => matches!(ask, DeployAsk::Stage { .. }),
         },
-        Policy(ask) => matches!(**ask, PolicyAsk::Put { .. }),
+        Policy(ask) => matches!(**ask, PolicyAsk::Put { .. } | PolicyAsk::Attach { .. }),
         Wall(ask) => matches!(**ask, WallAsk::Create { .. } | WallAsk::Claim { .. }),
         _ => false,
     }

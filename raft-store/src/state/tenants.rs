@@ -106,6 +106,7 @@ impl State {
         self.tenants.remove(name);
         self.walls.remove(name);
         self.forget_policies(name);
+        self.forget_routes(|(tenant, _)| tenant == name);
         retain(&mut self.domains, |_, domain| domain.tenant != *name);
         retain(&mut self.certificates, |(tenant, _), _| tenant != name);
         retain(&mut self.secrets, |(tenant, _), _| tenant != name);

@@ -6,6 +6,7 @@
 //! node has.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
@@ -64,6 +65,8 @@ pub(crate) struct Shared {
     pub(crate) applied: watch::Sender<u64>,
     pub(crate) events: broadcast::Sender<AppliedEntry>,
     pub(crate) halt: Halt,
+    /// This node is a worker. If it has a log, it is a witness, and applies no command.
+    blind: AtomicBool,
 }
 
 impl Shared {
@@ -80,7 +83,17 @@ impl Shared {
             applied: watch::Sender::new(index),
             events: broadcast::Sender::new(APPLIED_BACKLOG),
             halt: Halt::default(),
+            blind: AtomicBool::new(false),
         }
+    }
+
+    /// Says that this node reads no commands, before any is applied.
+    pub(crate) fn make_blind(&self) {
+        self.blind.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_blind(&self) -> bool {
+        self.blind.load(Ordering::Relaxed)
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Machine> {
@@ -117,6 +130,7 @@ impl Shared {
     fn apply_one(&self, machine: &mut Machine, id: LogId, payload: Payload) -> Result<Reply, StoreError> {
         let reply = match payload {
             EntryPayload::Blank => None,
+            EntryPayload::Normal(_) if self.is_blind() => None,
             EntryPayload::Membership(membership) => {
                 machine.membership = StoredMembership::new(Some(id), membership);
                 None

@@ -42,7 +42,6 @@ use crate::types::{LogId, SnapshotData, SnapshotMeta, Vote};
 
 pub use error::StoreError;
 use error::{During, damaged, disk_failed};
-pub(crate) use halt::Halt;
 use identity::IdentityV1;
 pub(crate) use identity::NOTE;
 pub(crate) use journal::JOURNAL;

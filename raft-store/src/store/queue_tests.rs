@@ -7,8 +7,9 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::OneshotReceiverOf;
 
+use super::halt::Halt;
 use super::suite::disk::MemoryDisk;
-use super::{Halt, LogStore, Store};
+use super::{LogStore, Store};
 use crate::codec::VoteV1;
 use crate::types::{Entry, Proposal, SnapshotData, SnapshotMeta, TC, Vote, log_id};
 

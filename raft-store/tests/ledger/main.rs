@@ -7,3 +7,4 @@ mod leases;
 mod recovery;
 mod relays;
 mod spares;
+mod witnesses;

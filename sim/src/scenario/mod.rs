@@ -48,6 +48,8 @@ pub enum Deed {
     },
     /// Delays packets from the first group to the second by so many microseconds.
     Slow(Group, Group, u64),
+    /// Puts hosts behind NAT for good.
+    Hide(Group),
     /// Ends cuts and slow links.
     Heal,
     /// Power cuts of so many microseconds. Unsynced writes are lost.
@@ -100,6 +102,7 @@ impl Deed {
             | Deed::SlowDisk(who, _)
             | Deed::FillDisk(who)
             | Deed::FailSyncs(who, _)
+            | Deed::Hide(who)
             | Deed::Mend(who)
             | Deed::EndMachine(who)
             | Deed::FailStarts(who, _)
@@ -238,6 +241,7 @@ impl Cast<'_> {
             Deed::SlowDisk(who, sync_us) => self.each(who, |host| Action::SlowDisk(host, *sync_us)),
             Deed::FillDisk(who) => self.each(who, |host| Action::FillDisk(host, 0, true)),
             Deed::FailSyncs(who, syncs) => self.each(who, |host| Action::FailSyncs(host, *syncs)),
+            Deed::Hide(who) => self.each(who, Action::Hide),
             Deed::Mend(who) => self.each(who, Action::MendDisk),
             Deed::EndMachine(who) => self.each(who, |host| Action::EndMachine(host, 0)),
             Deed::FailStarts(who, starts) => self.each(who, |host| Action::FailStarts(host, *starts)),

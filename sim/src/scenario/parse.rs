@@ -128,7 +128,7 @@ impl<'a> Words<'a> {
 }
 
 /// The actions on hosts.
-const VERBS: [&str; 19] = [
+const VERBS: [&str; 20] = [
     "cut",
     "slow",
     "crash",
@@ -148,6 +148,7 @@ const VERBS: [&str; 19] = [
     "leave",
     "busy",
     "strike",
+    "hide",
 ];
 
 /// The duration of an action: `for 2s`.
@@ -210,6 +211,7 @@ fn deed(words: &mut Words<'_>, nodes: u64) -> Result<Deed, ScenarioError> {
         "slow-disk" => Deed::SlowDisk(who, words.time()?),
         "fill-disk" => Deed::FillDisk(who),
         "fail-syncs" => Deed::FailSyncs(who, words.number("a number of syncs")?),
+        "hide" => Deed::Hide(who),
         "mend" => Deed::Mend(who),
         "end-machine" => Deed::EndMachine(who),
         "hang" => Deed::Hang(who, length(words)?),

@@ -715,7 +715,10 @@ impl Operators {
         failed.extend(closed);
         if !failed.is_empty() {
             let owned = wanted.iter().filter_map(|(id, place)| Some((id, known.kernels.get(&place.as_ref()?.0)?)));
-            failed.extend(owned.map(|(id, kernel)| format!("machine {id:?} at its owner: {}", kernel.describe(*id))));
+            let why = |id| ledger.read(|state| state.machines.get(id)?.waiting.clone()).unwrap_or_default();
+            failed.extend(
+                owned.map(|(id, kernel)| format!("machine {id:?} at its owner: {} {}", kernel.describe(*id), why(id))),
+            );
         }
         failed
     }

@@ -8,7 +8,7 @@ use fabric::model::{
     Attachment, MachineRecord, MachineSpec, Name, Publish, Quota, Resources, ServiceChange, ServiceOrder, ServiceSpec,
     UpdatePolicy,
 };
-use raft_store::command::{Command, ServiceAsk};
+use raft_store::command::{Command, Floating, Policy, PolicyAsk, PolicyKey, ServiceAsk, VpnClient};
 use raft_store::ledger::Ledger;
 use raft_store::state::State;
 use rand::RngExt;
@@ -26,6 +26,8 @@ const REPLICAS_MAX: u32 = 3;
 /// Probability that a change only scales the service, and that it is a rollback.
 const SCALES: f64 = 0.4;
 const RETURNS: f64 = 0.2;
+/// Probability that a request is about a VPN client or a floating address, which take addresses beside the machines.
+const REACHES: f64 = 0.2;
 
 fn name(text: &str) -> Name {
     text.parse().expect("a valid name")
@@ -76,6 +78,9 @@ pub fn next(ledger: &Ledger, rng: &mut StdRng) -> Command {
         let subnets = SUBNETS.iter().filter_map(|subnet| subnet.parse().ok()).collect();
         return Command::CreateNetwork { name: tenant.clone(), tenant, subnets, mtu: None, firewall: vec![] };
     }
+    if spec.is_some() && rng.random_bool(REACHES) {
+        return Command::Policy(Box::new(ledger.read(|state| reach(state, rng))));
+    }
     let order = |spec| Box::new(ServiceOrder { spec, pull: false });
     let ask = match spec {
         None => ServiceAsk::Create(order(first(tenant.clone()))),
@@ -87,6 +92,20 @@ pub fn next(ledger: &Ledger, rng: &mut StdRng) -> Command {
         }
     };
     Command::Service { tenant, name: service, ask: Box::new(ask) }
+}
+
+/// Makes or removes one of a few VPN clients and floating addresses.
+fn reach(state: &State, rng: &mut StdRng) -> PolicyAsk {
+    let (number, network, addresses) = (rng.random_range(1..=4_u8), tenant(), Vec::new());
+    let policy = if number % 2 == 0 {
+        let machines = state.machines.values().filter(|it| is_served(it)).map(|it| it.name.clone()).take(2).collect();
+        Policy::Floating(Floating { network, addresses, machines })
+    } else {
+        let (gateways, (labels, owner)) = (state.nodes.keys().copied().take(2).collect(), Default::default());
+        Policy::Client(VpnClient { network, key: [number; 32], addresses, labels, gateways, owner })
+    };
+    let key = PolicyKey::new(policy.kind(), Some(&tenant()), &format!("way{number}"));
+    if state.policies.contains_key(&key) { PolicyAsk::Delete(key) } else { PolicyAsk::Put { key, policy } }
 }
 
 /// A spec with minimal resources, so that the service fits beside all other machines. Since clients reach its machines,

@@ -8,6 +8,7 @@ use fabric::model::firewall::{FirewallRule, Protocol};
 use fabric::model::{Mac, Name, NetworkRecord, Subnet};
 
 use super::{MachineView, One, Page, Query, Read, Result, Write};
+use crate::types::{CreateVpnClient, Floating, NetworkReach, PutFloating, VpnClient};
 
 /// A network to be made.
 #[derive(Debug, Clone)]
@@ -22,6 +23,8 @@ pub struct NewNetwork {
     pub mtu: Option<u16>,
     /// The firewall rules for its machines.
     pub firewall: Vec<FirewallRule>,
+    /// The interface of hosts at whose LAN it is to be.
+    pub attach: Option<String>,
 }
 
 /// A machine in a network.
@@ -46,6 +49,8 @@ pub struct NetworkView {
     pub members: Vec<MemberView>,
     /// The state of the network on the nodes of these machines, as they report it; empty when they were not asked.
     pub nodes: Vec<NetworkNodeView>,
+    /// What else is in it.
+    pub reach: NetworkReach,
 }
 
 /// A network on one node.
@@ -136,4 +141,27 @@ pub trait NetworkBackend: Send + Sync {
         name: &Name,
         rules: Vec<FirewallRule>,
     ) -> Result<MachineView>;
+}
+
+/// VPN clients, floating addresses and routes, as the admin port uses them.
+#[async_trait]
+pub trait ReachBackend: Send + Sync {
+    /// Makes a VPN client.
+    async fn create_vpn_client(&self, write: &Write, tenant: &Name, client: CreateVpnClient) -> Result<VpnClient>;
+    /// A tenant's VPN clients by name.
+    async fn list_vpn_clients(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<VpnClient>>;
+    /// Deletes a VPN client.
+    async fn delete_vpn_client(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
+    /// Makes or changes a floating address.
+    async fn put_floating(&self, write: &Write, tenant: &Name, name: &Name, floating: PutFloating) -> Result<Floating>;
+    /// Deletes a floating address.
+    async fn delete_floating(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
+    /// Replaces the routes of a network: other networks by tenant and name.
+    async fn set_routes(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        name: &Name,
+        to: Vec<(Name, Name)>,
+    ) -> Result<NetworkReach>;
 }

@@ -170,6 +170,10 @@ pub struct NodeView {
     pub state: Option<NodeState>,
     /// How much the tasks of its host wait, by gossip, too.
     pub pressure: Option<Pressure>,
+    /// Facts of its host, by gossip.
+    pub host: fabric::model::HostFacts,
+    /// It was admitted as a witness.
+    pub is_witness: bool,
     /// Capacity that is not guaranteed to machines, by the ledger.
     pub free: Capacity,
     /// Machines placed there.
@@ -235,6 +239,8 @@ pub struct StatusView {
     pub voters: Vec<VoterView>,
     /// The standbys.
     pub standbys: Vec<Name>,
+    /// Living nodes behind NAT.
+    pub behind_nat: Vec<crate::types::BehindNat>,
     /// Admitted nodes by liveness: alive, suspect, down (and unknown).
     pub nodes: [u32; 3],
     /// Machines in the ledger, and those without an owner.

@@ -17,6 +17,7 @@ pub mod machines;
 pub mod networks;
 pub mod nodes;
 pub mod projects;
+pub mod reach;
 pub mod secrets;
 pub mod service;
 pub mod sessions;

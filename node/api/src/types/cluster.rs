@@ -196,6 +196,9 @@ pub struct Status {
     pub voters: Vec<Voter>,
     /// The standbys.
     pub standbys: Vec<String>,
+    /// Living nodes behind NAT.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub behind_nat: Vec<super::BehindNat>,
     /// Admitted nodes.
     pub nodes: NodeCounts,
     /// Machines.
@@ -262,6 +265,7 @@ impl From<StatusView> for Status {
             epoch: view.epoch,
             voters,
             standbys: view.standbys.iter().map(ToString::to_string).collect(),
+            behind_nat: view.behind_nat,
             nodes: NodeCounts { alive: view.nodes[0], suspect: view.nodes[1], down: view.nodes[2] },
             machines: MachineCounts {
                 total: view.machines[0],

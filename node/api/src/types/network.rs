@@ -8,7 +8,7 @@ use fabric::model::{self, Name, Subnet, check};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::parse_name;
+use super::{NetworkReach, parse_name};
 use crate::backend::{HopView, MemberView, NetworkNodeView, NetworkView, NewNetwork, PathView, TraceView};
 use crate::failure::Failure;
 
@@ -110,6 +110,9 @@ pub struct CreateNetwork {
     /// What its machines may say to whom, behind the rules of their own.
     #[serde(default)]
     pub firewall: Vec<String>,
+    /// For operators: puts its machines on the LAN at this interface of their hosts. `subnets` are then those of the LAN.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attach: Option<String>,
 }
 
 /// The firewall of a network whose machines reach each other alone: `internal` in a compose file.
@@ -132,7 +135,15 @@ impl CreateNetwork {
         if !subnets.is_empty() {
             check::network(&subnets, self.mtu, &firewall)?;
         }
-        Ok(NewNetwork { name: parse_name("name", &self.name)?, subnets, ipv6: self.ipv6, mtu: self.mtu, firewall })
+        if let Some(interface) = self.attach.as_ref().filter(|_| subnets.is_empty() || !firewall.is_empty()) {
+            return Err(Failure::invalid(
+                "attach",
+                interface,
+                "a network on a LAN needs the LAN's subnet, and has no firewall",
+            ));
+        }
+        let name = parse_name("name", &self.name)?;
+        Ok(NewNetwork { name, subnets, ipv6: self.ipv6, mtu: self.mtu, firewall, attach: self.attach })
     }
 }
 
@@ -259,6 +270,9 @@ pub struct Network {
     /// How it is on the nodes that have some of them; in lists it is left out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NetworkNode>,
+    /// Its routes, floating addresses and VPN clients, or its LAN; absent without any.
+    #[serde(default, skip_serializing_if = "NetworkReach::is_empty")]
+    pub reach: NetworkReach,
     /// When it was made.
     pub created_ms: u64,
     /// Its revision, as in the ETag.
@@ -277,7 +291,7 @@ impl From<MemberView> for Member {
 }
 
 impl From<NetworkView> for Network {
-    fn from(NetworkView { record, members, nodes }: NetworkView) -> Self {
+    fn from(NetworkView { record, members, nodes, reach }: NetworkView) -> Self {
         Network {
             tenant: record.tenant.to_string(),
             name: record.name.to_string(),
@@ -287,6 +301,7 @@ impl From<NetworkView> for Network {
             firewall: written(&record.firewall),
             members: members.into_iter().map(Into::into).collect(),
             nodes: nodes.into_iter().map(Into::into).collect(),
+            reach,
             created_ms: record.created_ms,
             revision: record.revision,
         }

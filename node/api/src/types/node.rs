@@ -17,6 +17,8 @@ pub enum Role {
     Voter,
     /// Runs machines and never votes.
     Worker,
+    /// Runs nothing. Where there are two voters it is the third vote, and cannot read the ledger.
+    Witness,
 }
 
 /// Whether membership believes a node alive.
@@ -88,6 +90,28 @@ pub struct NodeGossip {
     pub images: u32,
     /// Its part in Raft.
     pub raft: RaftRole,
+    /// Release of the kernel that its host runs; absent when it does not tell.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub kernel: String,
+    /// Packages of its host ask for a reboot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reboot_due: bool,
+    /// The address from which its packets come, if it is behind NAT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_address: Option<String>,
+}
+
+/// A node behind NAT, and how it is reached.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BehindNat {
+    /// Its name.
+    pub node: String,
+    /// The address from which its packets come.
+    pub public_address: String,
+    /// The nodes to which it keeps connections open, and which relay for it.
+    pub anchors: Vec<String>,
+    /// Up to four nodes that it does not reach directly, each with the node that relays.
+    pub relayed: BTreeMap<String, String>,
 }
 
 /// A node.
@@ -142,6 +166,7 @@ impl From<Role> for model::Role {
         match role {
             Role::Voter => model::Role::Voter,
             Role::Worker => model::Role::Worker,
+            Role::Witness => model::Role::Witness,
         }
     }
 }
@@ -151,6 +176,7 @@ impl From<model::Role> for Role {
         match role {
             model::Role::Voter => Role::Voter,
             model::Role::Worker => Role::Worker,
+            model::Role::Witness => Role::Witness,
         }
     }
 }
@@ -207,7 +233,7 @@ impl From<NodeView> for Node {
         Node {
             id: record.id.to_string(),
             name: record.name.to_string(),
-            role: record.role.into(),
+            role: if view.is_witness { Role::Witness } else { record.role.into() },
             zone: record.zone,
             labels: record.labels,
             address: record.address,
@@ -229,6 +255,9 @@ impl From<NodeView> for Node {
                 machines_by_state: state.machines,
                 images: state.images.len() as u32,
                 raft: state.raft.into(),
+                kernel: view.host.kernel,
+                reboot_due: view.host.is_reboot_due,
+                public_address: view.host.hidden.map(|hidden| hidden.address.to_string()),
             }),
             admitted_ms: record.admitted_ms,
             revision: record.revision,

@@ -16,7 +16,7 @@ use tracing_subscriber::layer::{Context, Layer};
 
 /// The default filter of `SMARTNODE_LOG`. Libraries report every message that a dead peer does not answer, so they are
 /// left out.
-pub const USUAL: &str = "error,fabric=info,raft_store=info,netvirt=info,smartnode=info";
+pub const USUAL: &str = "error,boringtun=off,fabric=info,raft_store=info,netvirt=info,smartnode=info";
 
 /// First interval for which a repeated line is suppressed.
 const PAUSE: Duration = Duration::from_secs(60);

@@ -235,7 +235,7 @@ async fn create_network(job: &Job<'_>, network: &plan::Network, is_dry: bool) ->
         return Err(located(&keys, "", failure.hint(format!("smartnode network create {name}"))));
     }
     let (subnets, ipv6, mtu) = (network.subnets.clone(), network.ipv6, network.mtu);
-    let asked = CreateNetwork { name: name.clone(), subnets, ipv6, mtu, firewall: vec![] };
+    let asked = CreateNetwork { name: name.clone(), subnets, ipv6, mtu, firewall: vec![], attach: None };
     let (path, mut tries) = (job.all("networks"), 0);
     let made = loop {
         // A closed network is never without its rules, and these name its subnets.

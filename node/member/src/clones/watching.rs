@@ -50,7 +50,7 @@ async fn look_for(starting: Starting<Cluster>, peer: Peer, question: Vec<u8>) ->
     let known = cluster.membership.members().borrow().get(&peer.id).map_or(0, |member| member.incarnation);
     let (left, other) = cluster.lives.visit(peer.id, &asking);
     let mut sight = SightV1 { asked: false, answer: left, incarnation: known, other };
-    if let Some(at) = cluster.transport.address_of(peer.id).filter(|_| sight.answer.is_none()) {
+    if let Some(at) = cluster.transport.answers_at(peer.id).filter(|_| sight.answer.is_none()) {
         let answer = cluster.transport.ask_at(peer.id, at, LIFE, &question, ANSWER).await;
         sight.asked = !matches!(answer, Err(CallError::Refused(_)));
         sight.answer = answer.ok().and_then(|answer| wire::decode::<SignedLifeV1>(&answer).ok());
@@ -117,7 +117,13 @@ pub async fn watch(cluster: Cluster) {
             changed = moves.changed() => if changed.is_err() { return } else { PEERS },
             () = sleep(next) => if turn == 0 { PEERS_MAX } else { PEERS },
         };
-        let members: Vec<_> = cluster.membership.active().into_iter().collect();
+        let mut members: Vec<_> = cluster.membership.active().into_iter().collect();
+        // These questions take no relay, so peers behind NAT would not get them.
+        let supplements = cluster.gossip.supplements();
+        let is_reached = |node| supplements.host(node).is_none_or(|host| host.hidden.is_none());
+        if members.iter().any(|(node, _)| *node != cluster.me && is_reached(*node)) {
+            members.retain(|(node, _)| is_reached(*node));
+        }
         // When something is wrong, the look begins at the first peer: lives that hide each other have to ask the same
         // ones.
         let first = if most == PEERS_MAX { 0 } else { turn % members.len().max(1) };
@@ -135,6 +141,7 @@ pub async fn watch(cluster: Cluster) {
         }
         cluster.membership.outbid(look.incarnation).await;
         misses = match look.reached {
+            _ if cluster.advertise.hidden().is_some() => 0,
             Some(false) => misses + 1,
             Some(true) => 0,
             None => misses,

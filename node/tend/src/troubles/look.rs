@@ -74,8 +74,8 @@ fn quorum(cluster: &Cluster, nodes: &BTreeMap<NodeId, NodeSeen>) -> Option<Quoru
     Some(Quorum {
         tolerance: status.tolerance,
         words: status.tolerance_words,
-        wanted: voters::target(able, &voters::Config::default()),
-        alive: status.voters.iter().filter(is_alive).count(),
+        wanted: voters::target(able + status.witnesses.len(), &voters::Config::default()),
+        alive: status.voters.iter().chain(&status.witnesses).filter(is_alive).count(),
         cut_off_ms: (unheard > CUT_OFF && status.part != RaftRole::Leader).then_some(unheard.as_millis() as u64),
     })
 }

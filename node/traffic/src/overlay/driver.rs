@@ -12,10 +12,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::ids::{MachineId, NodeId};
 use fabric::limits::NODES_MAX;
-use fabric::model::{DEFAULT_NETWORK, GATEWAY_PORT, Vni};
+use fabric::model::{DEFAULT_NETWORK, GATEWAY_PORT, Subnet, Vni};
 use fabric::transport::data::PathState;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{Service, Way};
+use netvirt::switch::{Port, Service, Way};
+use netvirt::tap::Tap;
 use raft_store::feed::Mine;
 use raft_store::ledger::Ledger;
 use smartnode_machines::context::Networks;
@@ -69,6 +70,8 @@ struct OpenNetwork {
     shut_in: Option<String>,
     /// The services to which it leads, or why it leads to none.
     serves: Result<Vec<Service>, String>,
+    /// The subnets of other networks that it routes; none before they were set.
+    routes: Option<Vec<Subnet>>,
     /// When its machines were last seen to be plugged in.
     checked_at: Option<Instant>,
     /// Accepts connections of its machines to this node, if some of them may open any.
@@ -116,6 +119,18 @@ impl Overlay {
     pub async fn knows(&self, index: u64) {
         let mut view = self.0.view.subscribe();
         let _late = timeout(PATIENCE, view.wait_for(|view| view.at.1 >= index)).await;
+    }
+
+    /// Makes the port of a VPN client whose packets this node carries.
+    ///
+    /// # Errors
+    /// In the user's words; none while the network does not know the client yet.
+    pub async fn admit(&self, vni: Vni, client: MachineId) -> Result<(Port, Tap), Option<String>> {
+        let open = self.0.open.lock().await;
+        let opened = open.get(&vni).ok_or_else(|| self.failures().get(&vni).cloned())?;
+        let port = opened.wanted.ports().into_iter().find(|port| port.machine == client).ok_or(None)?;
+        let tap = opened.switch.admit(&port).await?;
+        Ok((port, tap))
     }
 
     /// The state of a network on this node: dropped frames by reason, and the paths to its other nodes.
@@ -249,7 +264,10 @@ impl Overlay {
             let wanted = NetworkPlan::nobody(wanted.network.clone());
             let _carrying = AbortOnDropHandle::new(carrying);
             let (shut_in, checked_at, accepting, serves) = (None, None, None, Err(String::new()));
-            open.insert(vni, OpenNetwork { switch, wanted, shut_in, serves, checked_at, accepting, _carrying });
+            open.insert(
+                vni,
+                OpenNetwork { switch, wanted, shut_in, serves, routes: None, checked_at, accepting, _carrying },
+            );
         }
         let Some(opened) = open.get_mut(&vni) else { return Ok(()) };
         if opened.shut_in.as_deref() != Some("") || opened.wanted.way != wanted.way {
@@ -268,6 +286,10 @@ impl Overlay {
         let bridge: Arc<dyn Bridge> = opened.switch.clone();
         let directed = self.0.plane.set(&wanted.serving(), bridge, revision, wanted.endpoints.clone());
         directed.map_err(|refused| refused.to_string())?;
+        if opened.routes.as_ref() != Some(&wanted.routes.subnets) {
+            opened.switch.route(&wanted.routes.subnets).await?;
+            opened.routes = Some(wanted.routes.subnets.clone());
+        }
         let leads = opened.serve(vni, &wanted.services).await;
         opened.switch.name(if leads { wanted.names.clone() } else { wanted.names_of_machines() });
         opened.wanted = wanted;

@@ -8,16 +8,18 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use fabric::human::with_causes;
 use fabric::ids::{MachineId, NodeId};
-use fabric::model::Vni;
+use fabric::model::{Subnet, Vni};
 use netvirt::directory::Network;
 use netvirt::names::Names;
 use netvirt::names::server::Server;
 use netvirt::netns::Netns;
 use netvirt::plane::{Bridge, Plane};
 use netvirt::switch::{self, Guarded, Outside, Port, Service, SwitchError, Tagged, Way};
+use netvirt::tap::Tap;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 
+use super::lan::Lan;
 use super::{Switch, Switches};
 
 /// Name of the count of frames that the firewall has dropped, beside the reasons of [`netvirt::drops::Reason`].
@@ -81,6 +83,9 @@ impl HostSwitches {
 #[async_trait]
 impl Switches for HostSwitches {
     async fn open(&self, network: &Network, ports: &[Port]) -> Result<Arc<dyn Switch>, String> {
+        if network.lan.is_some() {
+            return Ok(Arc::new(Lan(network.clone())));
+        }
         let name = self.name(network.vni);
         let switch = switch::Switch::open(&name, network, ports).await.map_err(|error| with_causes(&error))?;
         let names = switch.names().map_err(|error| with_causes(&error))?;
@@ -161,6 +166,14 @@ impl Switch for HostSwitch {
 
     async fn serve(&self, services: &[Service]) -> Result<(), String> {
         self.switch.serve(services).await.map_err(|error| with_causes(&error))
+    }
+
+    async fn route(&self, subnets: &[Subnet]) -> Result<(), String> {
+        self.switch.route(subnets).await.map_err(|error| with_causes(&error))
+    }
+
+    async fn admit(&self, port: &Port) -> Result<Tap, String> {
+        self.switch.admit(port).await.map_err(|error| with_causes(&error))
     }
 
     async fn lead_outside(&self, way: &Way) -> Result<(), String> {

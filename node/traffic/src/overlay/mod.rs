@@ -4,6 +4,7 @@
 pub mod driver;
 pub mod guests;
 mod host;
+mod lan;
 pub mod plan;
 mod ready;
 pub mod report;
@@ -16,11 +17,12 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use fabric::ids::MachineId;
-use fabric::model::Vni;
+use fabric::model::{Subnet, Vni};
 use netvirt::directory::Network;
 use netvirt::names::Names;
 use netvirt::plane::{Bridge, Plane};
 use netvirt::switch::{Guarded, Port, Service, Tagged, Way};
+use netvirt::tap::Tap;
 use tokio::net::TcpListener;
 
 pub use self::host::HostSwitches;
@@ -86,6 +88,22 @@ pub trait Switch: Bridge {
     /// # Errors
     /// In the user's words; another try does the rest.
     async fn serve(&self, services: &[Service]) -> Result<(), String>;
+
+    /// Passes packets for these subnets of other networks to the plane, and no others.
+    ///
+    /// # Errors
+    /// In the user's words; another try does the rest.
+    async fn route(&self, _subnets: &[Subnet]) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Makes the port of a VPN client.
+    ///
+    /// # Errors
+    /// In the user's words.
+    async fn admit(&self, _port: &Port) -> Result<Tap, String> {
+        Err("this network takes no VPN clients".into())
+    }
 
     /// Gives its machines this way to the outside.
     ///

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::ids::{MachineId, NodeId};
-use fabric::model::{Labels, MachineRecord, SERVICE_LABEL, Vni};
-use netvirt::directory::{Endpoint, Network, Tenant};
+use fabric::model::{Labels, Mac, MachineRecord, SERVICE_LABEL, Vni};
+use netvirt::directory::{Distant, Endpoint, Network, Routes, Tenant};
 use netvirt::names::{Known, Names, TASKS};
 use netvirt::switch::{Guarded, Port, Service, ServiceMachine, Tagged, Way};
 use raft_store::feed::{Mine, Neighbour, NetworkView, Served};
@@ -28,12 +28,14 @@ pub struct NetworkPlan {
     pub network: Network,
     /// All machines in it, on whatever node.
     pub endpoints: Vec<Endpoint>,
-    /// This node's machines in it, with the rules that hold for them.
+    /// This node's machines and VPN clients in it, with the rules that hold for them.
     pub guarded: Vec<Guarded>,
     /// Labels of the machines in it by address, for rules that name labels.
     pub tagged: Tagged,
     /// The services that have addresses of their own in it.
     pub services: Vec<Service>,
+    /// Its routes to other networks.
+    pub routes: Routes,
     /// The names that machines can look up in it.
     pub names: Names,
     /// Some of this node's machines may use the API.
@@ -43,26 +45,49 @@ pub struct NetworkPlan {
 }
 
 impl NetworkPlan {
-    fn of(view: &NetworkView, here: &BTreeMap<MachineId, &MachineRecord>) -> Self {
-        let NetworkView { network, neighbours, services } = view;
+    fn of(view: &NetworkView, me: NodeId, here: &BTreeMap<MachineId, &MachineRecord>) -> Self {
+        let mut plan = Self::alone(view, me, here);
+        plan.network.lan.clone_from(&view.further.lan);
+        for other in &view.routed {
+            let theirs = Self::alone(other, me, &BTreeMap::new());
+            let (vni, is_own) = (other.network.vni, other.network.tenant == view.network.tenant);
+            plan.routes.subnets.extend(&other.network.subnets);
+            for Endpoint { addresses, mac, node, epoch, .. } in theirs.endpoints {
+                plan.routes.endpoints.extend(addresses.into_iter().map(|ip| (ip, Distant { vni, mac, node, epoch })));
+            }
+            plan.services.extend(theirs.services);
+            // Another tenant must not choose names here, nor labels that open this network's firewall.
+            if is_own {
+                plan.tagged.extend(theirs.tagged);
+                theirs.names.here.into_iter().for_each(|(name, ips)| _ = plan.names.here.entry(name).or_insert(ips));
+            }
+        }
+        plan
+    }
+
+    /// The plan without routes.
+    fn alone(view: &NetworkView, me: NodeId, here: &BTreeMap<MachineId, &MachineRecord>) -> Self {
+        let NetworkView { network, neighbours, services, further, .. } = view;
         let vni = network.vni;
         let endpoint = |neighbour: &Neighbour| Endpoint {
             machine: neighbour.machine,
-            mac: fabric::model::Mac::of(neighbour.machine, vni),
+            mac: Mac::of(neighbour.machine, vni),
             addresses: neighbour.addresses.clone(),
             node: neighbour.node,
             epoch: neighbour.epoch,
             previous: neighbour.previous,
         };
         let endpoints: Vec<Endpoint> = neighbours.iter().map(endpoint).collect();
-        let guarded = endpoints.iter().filter_map(|Endpoint { machine, mac, addresses, .. }| {
-            let rules = here.get(machine)?.spec.firewall.iter().chain(&network.firewall).cloned().collect();
-            let port = Port { machine: *machine, mac: *mac, addresses: addresses.clone() };
-            Some(Guarded { port, rules })
-        });
+        let guarded =
+            endpoints.iter().filter(|it| it.node == me).map(|Endpoint { machine, mac, addresses, .. }| {
+                let own = here.get(machine).into_iter().flat_map(|machine| &machine.spec.firewall);
+                let port = Port { machine: *machine, mac: *mac, addresses: addresses.clone() };
+                Guarded { port, rules: own.chain(&network.firewall).cloned().collect() }
+            });
+        let floating = further.floating.iter().map(|(name, it)| (name.clone(), it.addresses.clone()));
         let labels = |n: &Neighbour| {
             let labels = n.labels.clone();
-            let own = fabric::model::Mac::of(n.machine, vni).link_local().into();
+            let own = Mac::of(n.machine, vni).link_local().into();
             n.addresses.iter().copied().chain([own]).map(move |address| (address, labels.clone())).collect::<Vec<_>>()
         };
         let owned = |n: &Neighbour| {
@@ -82,11 +107,12 @@ impl NetworkPlan {
             ),
             guarded: guarded.collect(),
             tagged: neighbours.iter().flat_map(labels).collect(),
-            services: with_machines(services, neighbours),
+            services: with_machines(services, neighbours).into_iter().chain(floats(view)).collect(),
+            routes: Routes::default(),
             names: Names {
                 tenant: network.tenant.to_string(),
                 subnets: network.subnets.clone(),
-                here: known(services, neighbours),
+                here: floating.chain(known(services, neighbours)).collect(),
                 owners: neighbours.iter().flat_map(owned).chain(services.iter().flat_map(served)).collect(),
                 beside: BTreeMap::new(),
             },
@@ -98,8 +124,8 @@ impl NetworkPlan {
 
     /// A network without machines.
     pub fn nobody(network: Network) -> Self {
-        let (endpoints, guarded, tagged, services, names, way) = Default::default();
-        NetworkPlan { network, endpoints, guarded, tagged, services, names, asks: false, way }
+        let (endpoints, guarded, tagged, services, routes, names, way) = Default::default();
+        NetworkPlan { network, endpoints, guarded, tagged, services, routes, names, asks: false, way }
     }
 
     /// The ports of this node's machines.
@@ -107,10 +133,11 @@ impl NetworkPlan {
         self.guarded.iter().map(|guarded| guarded.port.clone()).collect()
     }
 
-    /// The network with the addresses of its services.
+    /// The network with the addresses of its services, and its routes.
     pub fn serving(&self) -> Network {
         let mut network = self.network.clone();
         network.services = self.services.iter().flat_map(|service| &service.addresses).copied().collect();
+        network.routes.clone_from(&self.routes);
         network
     }
 
@@ -149,6 +176,22 @@ fn with_machines(services: &[Served], neighbours: &[Neighbour]) -> Vec<Service> 
     services.iter().map(of).collect()
 }
 
+/// Floating addresses as services of one machine each: the first that runs. Connections to the others end, so that no two of them
+/// serve at once.
+fn floats(view: &NetworkView) -> impl Iterator<Item = Service> {
+    view.further.floating.iter().map(|(_, floating)| {
+        let running = |name: &fabric::model::Name| view.neighbours.iter().find(|it| it.name == *name && it.runs);
+        let first = floating.machines.iter().find_map(running);
+        let machine = first.map(|it| {
+            let mut id = it.machine;
+            let both = fabric::ids::Digest::of(format!("{id} {:?}", floating.addresses).as_bytes());
+            id.0.copy_from_slice(&both.0[..16]);
+            ServiceMachine { machine: id, addresses: it.addresses.clone(), is_open: true }
+        });
+        Service { addresses: floating.addresses.clone(), machines: machine.into_iter().collect() }
+    })
+}
+
 /// The addresses of names. The names of a service lead to its own address, and without one to those of its machines that
 /// run. A machine's own name takes precedence over a service's.
 fn known(services: &[Served], neighbours: &[Neighbour]) -> Known {
@@ -173,11 +216,11 @@ fn known(services: &[Served], neighbours: &[Neighbour]) -> Known {
     known
 }
 
-/// The networks in which `me` owns machines.
+/// The networks in which `me` owns machines, or carries VPN clients.
 pub fn wanted(view: &Mine, me: NodeId) -> BTreeMap<Vni, NetworkPlan> {
     let owned = |machine: &&MachineRecord| machine.placement.is_some_and(|placement| placement.node == me);
     let here: BTreeMap<_, _> = view.machines.iter().filter(owned).map(|machine| (machine.id, machine)).collect();
-    let all = view.networks.iter().map(|network| (network.network.vni, NetworkPlan::of(network, &here)));
+    let all = view.networks.iter().map(|network| (network.network.vni, NetworkPlan::of(network, me, &here)));
     let mut all: BTreeMap<Vni, NetworkPlan> = all.filter(|(_, wanted)| !wanted.guarded.is_empty()).collect();
     for bounds in view.bounds.values() {
         let mut own: Vec<_> = all.values_mut().filter(|plan| plan.names.tenant == bounds.tenant.as_str()).collect();
@@ -234,7 +277,11 @@ mod tests {
         };
         let labels = neighbour(0, &[("service", "web"), ("aliases", "www")], true).labels;
         let services = vec![Served { name: "web".parse().unwrap(), labels, addresses: vec![[10, 0, 0, 200].into()] }];
-        NetworkPlan::of(&NetworkView { network, neighbours, services }, &BTreeMap::new())
+        NetworkPlan::of(
+            &NetworkView { neighbours, services, ..NetworkView::empty(network) },
+            NodeId([2; 32]),
+            &BTreeMap::new(),
+        )
     }
 
     #[test]

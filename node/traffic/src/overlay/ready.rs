@@ -39,11 +39,20 @@ impl Newcomers {
         now: Instant,
         is_unready: impl Fn(NodeId, MachineId) -> bool,
     ) {
-        self.look(networks.iter().flat_map(|network| &network.neighbours), now);
-        for network in networks {
+        let all = networks.iter().flat_map(|network| network.routed.iter().chain([network]));
+        self.look(all.flat_map(|network| &network.neighbours), now);
+        let prefer = |network: &mut NetworkView| {
             prefer_ready(&mut network.neighbours, &is_unready);
             prefer_ready(&mut network.neighbours, |_, machine| self.has(machine, now));
             self.prefer_first(&mut network.neighbours, now);
+        };
+        for network in networks {
+            let mut routed = std::mem::take(&mut network.routed);
+            for network in routed.iter_mut().chain([&mut *network]) {
+                settle_floating(network, [&is_unready, &|_, machine| self.has(machine, now)]);
+                prefer(network);
+            }
+            network.routed = routed;
         }
     }
 
@@ -70,6 +79,16 @@ impl Newcomers {
         for neighbour in neighbours {
             neighbour.runs &= new(neighbour).is_none_or(|(service, since)| since < first[&service] + LATER);
         }
+    }
+}
+
+/// Puts those machines of floating addresses last that are not ready, and before them those that have just started.
+fn settle_floating(network: &mut NetworkView, doubts: [&dyn Fn(NodeId, MachineId) -> bool; 2]) {
+    for (_, floating) in &mut network.further.floating {
+        floating.machines.sort_by_cached_key(|name| {
+            let machine = network.neighbours.iter().find(|it| it.name == *name && it.runs);
+            machine.map_or([true; 2], |it| doubts.map(|doubt| doubt(it.node, it.machine)))
+        });
     }
 }
 

@@ -66,7 +66,8 @@ impl State {
         // Some machines may not have been made yet that are to have an address of the user's choice.
         let places = self.services_of(&service.tenant).flat_map(|other| &other.spec.machine.networks);
         let chosen = places.filter(|place| place.network == network.name).flat_map(|place| &place.addresses);
-        let chosen: BTreeSet<IpAddr> = chosen.copied().collect();
+        let reserved = self.reserved_in(network).into_iter().map(|(address, _)| address);
+        let chosen: BTreeSet<IpAddr> = chosen.copied().chain(reserved).collect();
         let free = |subnet: &Subnet| {
             let taken = members.services.range(subnet.base()..=subnet.last()).count() as u64;
             let has_room = taken < ADDRESSES_MAX.min(last_number(subnet) / SHARE + 1) && members.room(subnet) > needed;

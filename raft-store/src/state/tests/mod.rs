@@ -18,6 +18,7 @@ mod outside;
 mod placing;
 mod policies;
 mod random;
+mod reach;
 mod secrets;
 mod services;
 mod settings;
@@ -468,4 +469,22 @@ pub fn move_switch(n: u8, from_epoch: u64, id: u8) -> Command {
 
 pub fn move_abort(n: u8, from_epoch: u64, id: u8) -> Command {
     Command::MoveAbort { machine: machine_id(n), id: MoveId([id; 16]), from_epoch }
+}
+
+/// Sets a policy of a tenant.
+pub fn put(tenant: &str, called: &str, it: Policy) -> Command {
+    policy(PolicyAsk::Put { key: PolicyKey::new(it.kind(), Some(&name(tenant)), called), policy: it })
+}
+
+/// A VPN client whose key is this byte, with the first two nodes as gateways.
+pub fn client(network: &str, key: u8, addresses: Vec<IpAddr>) -> Policy {
+    let (labels, owner, gateways) = (Default::default(), String::new(), vec![node_id(1), node_id(2)]);
+    Policy::Client(VpnClient { network: name(network), key: [key; 32], addresses, labels, gateways, owner })
+}
+
+/// Routes to networks, each as `tenant/name`.
+pub fn routes(to: &[&str]) -> Policy {
+    Policy::Routes(
+        to.iter().filter_map(|text| text.split_once('/')).map(|(tenant, it)| (name(tenant), name(it))).collect(),
+    )
 }

@@ -49,6 +49,14 @@ fn network_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         4 => (tenant(), network(), subnets(), rules())
             .prop_map(|(tenant, name, subnets, firewall)| CreateNetwork { tenant, name, subnets, mtu: None, firewall }),
+        2 => (tenant(), attachment(), small()).prop_map(|(tenant, place, n)| {
+            put(tenant.as_str(), &format!("c{n}"), client(place.network.as_str(), n, place.addresses))
+        }),
+        1 => (tenant(), attachment()).prop_map(|(tenant, Attachment { network, addresses })| {
+            put(tenant.as_str(), "db", crate::command::Policy::Floating(Floating { network, addresses, machines: vec![name("m1")] }))
+        }),
+        2 => (tenant(), network(), proptest::collection::vec((tenant(), network()), 0..3))
+            .prop_map(|(tenant, name, to)| put(tenant.as_str(), name.as_str(), crate::command::Policy::Routes(to))),
         1 => (tenant(), network(), revision())
             .prop_map(|(tenant, name, expected_revision)| DeleteNetwork { tenant, name, expected_revision }),
         1 => (tenant(), network(), rules(), revision()).prop_map(|(tenant, name, rules, expected_revision)| {

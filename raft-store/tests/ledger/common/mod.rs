@@ -299,13 +299,26 @@ impl Cluster {
         cluster
     }
 
+    /// Two voters, and a witness (the last host) that is not admitted yet.
+    pub async fn of_two() -> Self {
+        let cluster = Cluster::of_roles(&[Role::Voter, Role::Voter, Role::Worker]).await;
+        cluster.init().await;
+        cluster.admit(2, Role::Voter).await;
+        eventually("the level is raised", || {
+            cluster.read(0, |it| (it.settings.feature_level == FEATURE_LEVEL).then_some(()))
+        })
+        .await;
+        cluster
+    }
+
     pub async fn init(&self) {
         let first = self.ledger(0);
         first.init(Actor::fabric(first.node()), init_command(1)).await.unwrap();
     }
 
     pub async fn admit(&self, number: u8, role: Role) {
-        self.net.roles.lock().unwrap().insert(id_of(number), role);
+        let certified = if role == Role::Witness { Role::Worker } else { role };
+        self.net.roles.lock().unwrap().insert(id_of(number), certified);
         let first = self.ledger(0);
         let token = TokenId([number; 8]);
         let secret_hash = fabric::ids::Digest([number; 32]);

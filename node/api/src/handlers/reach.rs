@@ -1,0 +1,86 @@
+//! VPN clients, floating addresses and routes of networks.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+
+use super::{Names, Shared};
+use crate::backend::{Query, Read, Result, Write};
+use crate::extract::{At, Input, ListParams, ReadParams, WriteParams};
+use crate::types::{CreateVpnClient, Floating, List, NetworkReach, PutFloating, SetRoutes, VpnClient, parse_name};
+
+/// A tenant's VPN clients by name.
+#[utoipa::path(get, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<VpnClient>)))]
+pub async fn list_clients(
+    State(shared): State<Shared>,
+    read: Read,
+    query: Query,
+    At(tenant): At<String>,
+) -> Result<Json<List<VpnClient>>> {
+    let tenant = shared.tenant(&read.caller, &tenant)?;
+    let page = shared.backend.list_vpn_clients(&read, &tenant, &query).await?;
+    Ok(Json(List::of(page, |client| client.name.clone())))
+}
+
+/// Let a laptop or phone into a network by WireGuard.
+#[utoipa::path(post, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks", request_body = CreateVpnClient,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = VpnClient)))]
+pub async fn create_client(
+    State(shared): State<Shared>,
+    write: Write,
+    At(tenant): At<String>,
+    Input(client): Input<CreateVpnClient>,
+) -> Result<Json<VpnClient>> {
+    let tenant = shared.tenant(&write.caller, &tenant)?;
+    Ok(Json(shared.backend.create_vpn_client(&write, &tenant, client).await?))
+}
+
+/// Revoke a VPN client. The role `member` revokes only those that it has made.
+#[utoipa::path(delete, path = "/v1/tenants/{tenant}/vpn-clients/{name}", tag = "networks",
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 204, description = "Deleted")))]
+pub async fn delete_client(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
+    let (tenant, name) = shared.names(&write.caller, "vpn", &path)?;
+    shared.backend.delete_vpn_client(&write, &tenant, &name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Make a floating address, or change its machines. Its network lists it.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/floating/{name}", tag = "networks", request_body = PutFloating,
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200, body = Floating)))]
+pub async fn put_floating(
+    State(shared): State<Shared>,
+    write: Write,
+    At(path): At<Names>,
+    Input(floating): Input<PutFloating>,
+) -> Result<Json<Floating>> {
+    let (tenant, name) = shared.names(&write.caller, "floating", &path)?;
+    Ok(Json(shared.backend.put_floating(&write, &tenant, &name, floating).await?))
+}
+
+/// Delete a floating address.
+#[utoipa::path(delete, path = "/v1/tenants/{tenant}/floating/{name}", tag = "networks",
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 204, description = "Deleted")))]
+pub async fn delete_floating(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
+    let (tenant, name) = shared.names(&write.caller, "floating", &path)?;
+    shared.backend.delete_floating(&write, &tenant, &name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Replace the routes of a network.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/networks/{name}/routes", tag = "networks", request_body = SetRoutes,
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200, body = NetworkReach)))]
+pub async fn set_routes(
+    State(shared): State<Shared>,
+    write: Write,
+    At(path): At<Names>,
+    Input(routes): Input<SetRoutes>,
+) -> Result<Json<NetworkReach>> {
+    let (tenant, name) = shared.names(&write.caller, "network", &path)?;
+    let read = |text: &String| {
+        let (owner, network) = text.split_once('/').unwrap_or((tenant.as_str(), text));
+        Ok((parse_name("to", owner)?, parse_name("to", network)?))
+    };
+    let to = routes.to.iter().map(read).collect::<Result<_>>()?;
+    Ok(Json(shared.backend.set_routes(&write, &tenant, &name, to).await?))
+}

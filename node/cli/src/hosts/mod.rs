@@ -1,0 +1,9 @@
+//! `node add` and `node upgrade`: hosts by SSH.
+
+mod add;
+mod install;
+mod ssh;
+mod upgrade;
+
+pub use self::add::{AddArgs, add};
+pub use self::upgrade::{UpgradeArgs, is_older, upgrade};

@@ -1,0 +1,116 @@
+//! Scripts on other hosts, by the user's own `ssh` with its keys, agent and configuration.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "runs a program of the user, and reads the file that is to be installed"
+)]
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use smartnode_settings::error::{CliError, Exit, Result};
+
+/// The exit code of `ssh` itself.
+const SSH_FAILED: i32 = 255;
+/// Lines of a script that an error shows.
+const LINES_SHOWN: usize = 8;
+/// Most bytes that are kept of a script's output.
+const OUTPUT_BYTES_MAX: u64 = 16 << 20;
+
+/// A host, and how it is reached.
+#[derive(Debug, Clone)]
+pub struct Ssh {
+    /// `user@host`, or a name of the user's configuration.
+    pub host: String,
+    /// Options of `ssh -o`.
+    pub options: Vec<String>,
+}
+
+/// What a script reads.
+pub enum Input<'a> {
+    /// A text, which other users of both hosts cannot see as they could an argument.
+    Text(&'a str),
+    /// A file.
+    File(&'a Path),
+}
+
+/// A word for a shell.
+pub fn quoted(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+/// Checks a destination. It may come from a node's label, so nothing in it may mean anything to `ssh` or a shell.
+pub fn destination(text: &str) -> Result<String, String> {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"@._-:".contains(&byte));
+    let is_option = text.split('@').any(|part| part.is_empty() || part.starts_with('-'));
+    if is_plain && !is_option {
+        Ok(text.to_owned())
+    } else {
+        Err("expected USER@HOST, or a name of your SSH configuration".into())
+    }
+}
+
+impl Ssh {
+    /// Runs a script of `sh -e` as root, and returns what it has printed.
+    ///
+    /// # Errors
+    /// When the host cannot be reached or the script fails; `what` names the step then.
+    pub fn run(&self, what: &str, script: &str, input: Input<'_>) -> Result<String> {
+        let script = quoted(&format!("PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin\n{script}"));
+        let remote =
+            format!("sh -c {}", quoted(&format!("s=; [ $(id -u) = 0 ] || s='sudo -n'; exec $s sh -ec {script} 2>&1")));
+        let mut command = Command::new("ssh");
+        let options = self.options.iter().map(String::as_str).chain(["ConnectTimeout=15", "ServerAliveInterval=15"]);
+        command.args(options.flat_map(|option| ["-o", option])).args(["-T", "--", &self.host, &remote]);
+        let unread =
+            |path: &Path, error| CliError::new(Exit::Usage, format!("cannot read {}: {error}", path.display()));
+        command.stdout(Stdio::piped()).stdin(match input {
+            Input::File(path) => File::open(path).map_err(|error| unread(path, error))?.into(),
+            Input::Text(_) => Stdio::piped(),
+        });
+        let absent =
+            |error| CliError::new(Exit::Failed, format!("cannot run ssh: {error}")).hint("apt install openssh-client");
+        let mut child = command.spawn().map_err(absent)?;
+        if let (Some(mut stdin), Input::Text(text)) = (child.stdin.take(), input) {
+            // If it does not read, its exit code says why.
+            let _ = stdin.write_all(text.as_bytes());
+        }
+        let mut said = Vec::new();
+        child.stdout.take().map(|out| out.take(OUTPUT_BYTES_MAX).read_to_end(&mut said)).transpose()?;
+        let (status, said, host) = (child.wait()?, String::from_utf8_lossy(&said), &self.host);
+        if status.success() {
+            return Ok(said.into_owned());
+        }
+        if status.code() == Some(SSH_FAILED) {
+            return Err(
+                CliError::new(Exit::Failed, format!("ssh does not reach {host}")).hint(format!("try: ssh {host}"))
+            );
+        }
+        let lines: Vec<String> = said.lines().map(|line| line.replace(char::is_control, " ")).collect();
+        let last = lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n");
+        Err(CliError::new(Exit::Failed, format!("{what} failed on {host}:\n{last}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_destination_is_never_an_option_or_a_command() {
+        for good in ["root@192.0.2.1", "pi", "admin@2001:db8::1"] {
+            assert_eq!(destination(good).as_deref(), Ok(good));
+        }
+        for bad in ["", "-oProxyCommand=x", "root@-F", "a b", "$(x)@h", "h;x", "root@"] {
+            assert!(destination(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_quoted_word_reaches_the_shell_as_it_is() {
+        let word = "it's \"$HOME\" `x` \\ ;\n*";
+        let said = Command::new("sh").args(["-c", &format!("printf %s {}", quoted(word))]).output().unwrap();
+        assert_eq!(said.stdout, word.as_bytes());
+    }
+}

@@ -1,0 +1,236 @@
+//! `node upgrade`: one node after the other, each only while the whole cluster is well. Every step may be repeated.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::Args;
+use serde_json::json;
+use smartnode_api::client::segment;
+use smartnode_api::types::{Answer, Liveness, Node, Operation, RaftRole, Status};
+use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_settings::units;
+use tokio::time::{Instant, sleep};
+
+use super::add::SSH_LABEL;
+use super::install::{APT, Means};
+use super::ssh::{Input, Ssh, destination};
+use crate::flags::ListArgs;
+use crate::lists::{list_all, list_query};
+use crate::session::Session;
+
+/// Pause between two looks at the cluster, or at a host that reboots.
+const LOOK: Duration = Duration::from_millis(500);
+/// A cluster that is not well before the first node is given this long.
+const FIRST_PATIENCE: Duration = Duration::from_secs(10);
+
+/// Restarts the daemon unless it runs the installed file. Machines keep running.
+const RESTART: &str = r#"for process in /proc/[0-9]*; do
+  [ "$process/exe" -ef "$(command -v smartnode)" ] || continue
+  case "$(tr '\0' ' ' < "$process/cmdline" | cut -d ' ' -f 2)" in init | join | start) exit 0 ;; esac
+done
+if systemctl is-active --quiet smartnode 2>/dev/null; then
+  systemctl restart smartnode
+else
+  smartnode stop
+  smartnode start --detach
+fi"#;
+const BOOT: &str = "cat /proc/sys/kernel/random/boot_id";
+const STARTS_BY_ITSELF: &str = "if ! systemctl is-enabled --quiet smartnode; then
+  echo 'the node would not start with its host: smartnode unit install, and the command that it prints'
+  exit 1
+fi";
+const REBOOT: &str = "systemd-run --quiet --on-active=1 --timer-property=AccuracySec=100ms systemctl reboot";
+
+/// `node upgrade`.
+#[derive(Debug, Args)]
+pub struct UpgradeArgs {
+    /// Only these nodes; NODE=USER@HOST says how SSH reaches one [default: all, by their label "ssh" or as root at their address]
+    #[arg(value_name = "NODE[=USER@HOST]")]
+    nodes: Vec<String>,
+    /// Also upgrade the hosts' Debian packages; machines move away meanwhile
+    #[arg(long)]
+    packages: bool,
+    /// Also reboot the hosts, for a new kernel; machines move away meanwhile
+    #[arg(long)]
+    reboot: bool,
+    /// How long a node may take until it is back and the cluster is well
+    #[arg(long, value_name = "DURATION", value_parser = units::duration, default_value = "10m")]
+    patience: Duration,
+    #[command(flatten)]
+    means: Means,
+}
+
+/// Whether a version comes before another one.
+pub fn is_older(version: &str, than: &str) -> bool {
+    let numbers =
+        |text: &str| text.split(['.', '-', '+']).take(3).map(|part| part.parse().unwrap_or(0)).collect::<Vec<u64>>();
+    numbers(version) < numbers(than)
+}
+
+fn failed(words: String) -> CliError {
+    CliError::new(Exit::Failed, words)
+}
+
+/// The nodes with their hosts, in order: the leader late, so that it changes seldom, and the node that is asked last.
+fn plan(mut all: Vec<Node>, args: &UpgradeArgs, asked: &str) -> Result<Vec<(Node, Ssh)>> {
+    let named: Vec<(&str, Option<&str>)> = args
+        .nodes
+        .iter()
+        .map(|text| text.split_once('=').map_or((text.as_str(), None), |(node, host)| (node, Some(host))))
+        .collect();
+    if let Some((name, _)) = named.iter().find(|(name, _)| !all.iter().any(|node| node.name == *name)) {
+        return Err(CliError::new(Exit::Usage, format!("there is no node {name}")).hint("smartnode node list"));
+    }
+    all.retain(|node| named.is_empty() || named.iter().any(|(name, _)| *name == node.name));
+    all.sort_by_key(|node| (node.name == asked, node.gossip.as_ref().is_some_and(|it| it.raft == RaftRole::Leader)));
+    let with_host = |node: Node| {
+        let typed = named.iter().find(|(name, _)| *name == node.name).and_then(|(_, host)| *host);
+        let at_address = || node.address.parse().map(|at: SocketAddr| format!("root@{}", at.ip())).unwrap_or_default();
+        let host = typed.map(str::to_owned).or_else(|| node.labels.get(SSH_LABEL).cloned()).unwrap_or_else(at_address);
+        let host = destination(&host)
+            .map_err(|why| CliError::new(Exit::Usage, format!("the host of {}: {why}", node.name)))?;
+        Ok((node, args.means.to(host)))
+    };
+    all.into_iter().map(with_host).collect()
+}
+
+/// Why the cluster is not well, or a node is not back with a version; none if all is well.
+async fn doubt(session: &mut Session, back: Option<(&Node, &str)>) -> Result<Option<String>> {
+    if let Some((node, version)) = back {
+        let now: Answer<Node> = session.client.get(&format!("/v1/nodes/{}", segment(&node.id))).await?;
+        let runs = now.item.gossip.is_some_and(|it| it.version == version);
+        if now.item.liveness != Liveness::Alive || now.item.absent_until_ms.is_some() || !runs {
+            return Ok(Some(format!("{} is not back with version {version}", node.name)));
+        }
+    }
+    let status: Status = session.client.get("/v1/status").await?;
+    let first = status.not_well().first().map(|it| format!("{} {}: {}", it.kind.word(), it.name, it.reason));
+    Ok(first.or_else(|| crate::cluster::judge(&status)))
+}
+
+async fn wait_well(session: &mut Session, back: Option<(&Node, &str)>, patience: Duration) -> Result<()> {
+    let deadline = Instant::now() + patience;
+    loop {
+        // The node that is asked may be the one that has restarted.
+        let why = match doubt(session, back).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(why)) => why,
+            Err(error) => error.to_string(),
+        };
+        if Instant::now() >= deadline {
+            return Err(failed(format!("the cluster is not well: {why}")));
+        }
+        session.client = session.client.another();
+        sleep(LOOK).await;
+    }
+}
+
+/// Moves the machines of a node away, and returns their names as `tenant/name`.
+async fn drain(session: &mut Session, node: &Node) -> Result<Vec<String>> {
+    let begun: Operation =
+        session.client.send(Method::POST, &format!("/v1/nodes/{}/drain", segment(&node.id)), &json!({})).await?;
+    Ok(session.follow(begun).await?.moves.into_iter().map(|it| format!("{}/{}", it.tenant, it.machine)).collect())
+}
+
+/// Moves the machines of a node back, and leaves it as open as it was. A machine that cannot move runs well where it is.
+async fn refill(session: &mut Session, node: &Node, machines: &[String]) -> Result<()> {
+    session.client.send_only(Method::POST, &format!("/v1/nodes/{}/uncordon", segment(&node.id)), &json!({})).await?;
+    for (tenant, name) in machines.iter().filter_map(|machine| machine.split_once('/')) {
+        let path = format!("/v1/tenants/{}/machines/{}/move", segment(tenant), segment(name));
+        let moved = match session.client.send(Method::POST, &path, &json!({ "to": node.name })).await {
+            Ok(operation) => session.follow(operation).await.map(drop),
+            Err(failure) => Err(failure.into()),
+        };
+        moved.unwrap_or_else(|error| session.say(&format!("{tenant}/{name} stays where it is: {error}")));
+    }
+    if node.cordoned {
+        session.client.send_only(Method::POST, &format!("/v1/nodes/{}/cordon", segment(&node.id)), &json!({})).await?;
+    }
+    Ok(())
+}
+
+async fn reboot(ssh: &Ssh, patience: Duration) -> Result<()> {
+    let boot = || ssh.run("the look at the host", BOOT, Input::Text(""));
+    let (before, deadline) = (boot()?, Instant::now() + patience);
+    ssh.run("the reboot", REBOOT, Input::Text(""))?;
+    while !boot().is_ok_and(|now| now != before) {
+        if Instant::now() >= deadline {
+            return Err(failed(format!("{} has not come back from its reboot", ssh.host)));
+        }
+        sleep(4 * LOOK).await;
+    }
+    Ok(())
+}
+
+async fn upgrade_one(
+    session: &mut Session,
+    args: &UpgradeArgs,
+    (node, ssh): &(Node, Ssh),
+    reboots: bool,
+) -> Result<()> {
+    let version = args.means.install(ssh)?;
+    let is_emptied = (args.packages || reboots) && node.role != smartnode_api::types::Role::Witness;
+    let machines = if is_emptied { drain(session, node).await? } else { Vec::new() };
+    if args.packages {
+        ssh.run("upgrading the packages", &format!("{APT}\napt update\napt dist-upgrade"), Input::Text(""))?;
+    }
+    match reboots {
+        true => reboot(ssh, args.patience).await?,
+        false => drop(ssh.run("restarting the daemon", RESTART, Input::Text(""))?),
+    }
+    wait_well(session, Some((node, &version)), args.patience).await?;
+    if is_emptied && !node.draining {
+        refill(session, node, &machines).await?;
+        wait_well(session, None, args.patience).await?;
+    }
+    session.say(&format!("{} runs version {version}, and all is well", node.name));
+    Ok(())
+}
+
+/// `node upgrade`.
+pub async fn upgrade(session: &mut Session, args: UpgradeArgs) -> Result<()> {
+    let status: Status = session.client.get("/v1/status").await?;
+    let all = list_all::<Node>(session, "/v1/nodes", &list_query(&ListArgs::default())).await?.items;
+    let hosts = plan(all, &args, &status.node)?;
+    // A reboot of this host would end this command.
+    let is_here = session.is_here();
+    let reboots = |node: &Node| args.reboot && !(is_here && node.name == status.node);
+    for (node, ssh) in &hosts {
+        let script = format!("{}\nsmartnode status --quiet -o json", if reboots(node) { STARTS_BY_ITSELF } else { "" });
+        if !ssh.run("the look at the host", &script, Input::Text(""))?.contains(&format!("\"{}\"", node.id)) {
+            return Err(failed(format!("{} is not the host of {}", ssh.host, node.name))
+                .hint(format!("name it: {}=USER@HOST", node.name)));
+        }
+    }
+    wait_well(session, None, FIRST_PATIENCE)
+        .await
+        .map_err(|error| error.hint("nothing was changed: smartnode status"))?;
+    let names = |hosts: &[(Node, Ssh)]| hosts.iter().map(|(node, _)| node.name.as_str()).collect::<Vec<_>>().join(" ");
+    if session.global.dry_run {
+        session.say(&format!("dry run: all hosts are reached, and would be upgraded in this order: {}", names(&hosts)));
+        return session.say_done("the nodes would be upgraded");
+    }
+    for (at, host @ (node, ssh)) in hosts.iter().enumerate() {
+        session.say(&format!("upgrading {} at {}", node.name, ssh.host));
+        let (name, rest) = (&node.name, names(&hosts[at..]));
+        let mut left = format!("the upgrade has stopped at {name}; later nodes are untouched. Still to do: {rest}");
+        if (args.packages || args.reboot) && !node.cordoned {
+            left += &format!(". Before that, end its drain: smartnode node uncordon {name}");
+        }
+        upgrade_one(session, &args, host, reboots(node)).await.map_err(|error| error.hint(left))?;
+        if args.reboot && !reboots(node) {
+            session.say(&format!("{} is this host, and was not rebooted: run reboot", node.name));
+        }
+    }
+    session.say_done(&format!("upgraded: {}", names(&hosts)))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn versions_are_compared_by_their_numbers() {
+        let pairs = [("0.3.0", "0.4.0"), ("0.9.1", "0.10.0"), ("0.4.0", "0.4.0"), ("1.0.0", "0.4.0")];
+        assert_eq!(pairs.map(|(one, other)| super::is_older(one, other)), [true, true, false, false]);
+    }
+}

@@ -1,0 +1,167 @@
+//! `vpn create`, `list` and `delete`.
+
+use std::io::IsTerminal;
+use std::net::IpAddr;
+
+use axum::http::Method;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use clap::{Args, Subcommand};
+use fabric::seams::draw;
+use fabric::seams::real::KernelEntropy;
+use qrcode::render::unicode::Dense1x2;
+use qrcode::{EcLevel, QrCode};
+use serde_json::json;
+use smartnode_api::client::segment;
+use smartnode_api::types::{CreateVpnClient, VpnClient};
+use smartnode_settings::error::Result;
+use smartnode_settings::units;
+
+use super::flags::{ListArgs, PlainListArgs};
+use super::lists::{list_all, list_query};
+use super::output::{self, Row};
+use super::session::Session;
+
+/// Seconds between the keep-alives of a client: NATs forget a flow after 30.
+const KEEP_ALIVE: u32 = 25;
+
+/// `vpn`.
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum VpnCommand {
+    /// Let a laptop or phone into a network: prints a WireGuard configuration, and in a terminal its QR code
+    Create(CreateArgs),
+    /// List VPN clients
+    #[command(visible_alias = "ls")]
+    List(PlainListArgs),
+    /// Revoke a VPN client
+    #[command(visible_aliases = ["rm", "revoke"])]
+    Delete {
+        /// Name of the client.
+        name: String,
+    },
+}
+
+/// `vpn create`.
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    /// Name of the client, by which machines find it.
+    name: String,
+    /// Its network
+    #[arg(long, default_value = "default", value_name = "NAME")]
+    network: String,
+    /// Its address, one of each subnet (repeatable) [default: a free one]
+    #[arg(long = "address", value_name = "IP")]
+    addresses: Vec<String>,
+    /// Label for rules of firewalls (repeatable)
+    #[arg(long = "label", value_name = "K=V", value_parser = units::key_value)]
+    labels: Vec<(String, String)>,
+    /// Voter at which it comes in, and the address at which it reaches that (repeatable) [default: up to three voters]
+    #[arg(long = "gateway", value_name = "NODE[=HOST:PORT]", value_parser = gateway)]
+    gateways: Vec<(String, Option<String>)>,
+    /// Print the QR code even if the configuration does not go to a terminal
+    #[arg(long)]
+    qr: bool,
+}
+
+fn gateway(text: &str) -> Result<(String, Option<String>), String> {
+    let Some((node, at)) = text.split_once('=') else { return Ok((text.to_owned(), None)) };
+    let is_plain = at.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-[]".contains(&byte));
+    match at.rsplit_once(':') {
+        Some((host, port)) if is_plain && !host.is_empty() && port.parse::<u16>().is_ok() => {
+            Ok((node.into(), Some(at.into())))
+        }
+        _ => Err("expected NODE, or NODE=HOST:PORT as in n1=vpn.example.org:7422".to_owned()),
+    }
+}
+
+impl Row for VpnClient {
+    const COLUMNS: &'static [&'static str] = &["name", "network", "addresses", "gateways", "made by"];
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+    fn cells(&self, _: u64) -> Vec<String> {
+        let gateways: Vec<&str> = self.gateways.iter().map(|gateway| gateway.node.as_str()).collect();
+        vec![
+            self.name.clone(),
+            self.network.clone(),
+            self.addresses.join(" "),
+            gateways.join(", "),
+            self.made_by.clone(),
+        ]
+    }
+}
+
+/// The configuration in the format of wg-quick(8). A single gateway needs no peer of its own, since no other one could take over.
+fn configuration(client: &VpnClient, private_key: &str) -> String {
+    let whole = |address: &String| match address.parse() {
+        Ok(IpAddr::V6(_)) => format!("{address}/128"),
+        _ => format!("{address}/32"),
+    };
+    let addresses: Vec<String> = client.addresses.iter().map(whole).collect();
+    let peer = |key: &str, at: &str| {
+        format!("\n[Peer]\nPublicKey = {key}\nEndpoint = {at}\nPersistentKeepalive = {KEEP_ALIVE}\n")
+    };
+    let mut text = format!(
+        "[Interface]\nPrivateKey = {private_key}\nAddress = {}\nDNS = {}\nMTU = {}\n{}AllowedIPs = {}\n",
+        addresses.join(", "),
+        client.dns.join(", "),
+        client.mtu,
+        peer(&client.peer_key, client.gateways.first().map_or("", |first| &first.endpoint)),
+        client.allowed.join(", "),
+    );
+    text.extend(
+        client.gateways.iter().filter(|_| client.gateways.len() > 1).map(|it| peer(&it.public_key, &it.endpoint)),
+    );
+    text
+}
+
+/// The code for a terminal with a dark background.
+fn qr_code(text: &str) -> Option<String> {
+    let code = QrCode::with_error_correction_level(text, EcLevel::L).ok()?;
+    Some(code.render::<Dense1x2>().dark_color(Dense1x2::Light).light_color(Dense1x2::Dark).build())
+}
+
+async fn create(session: &mut Session, args: CreateArgs) -> Result<()> {
+    let private: [u8; 32] = draw(&KernelEntropy);
+    let asked = CreateVpnClient {
+        name: args.name,
+        network: args.network,
+        public_key: STANDARD.encode(netvirt::vpn::public_key(private)),
+        addresses: args.addresses,
+        labels: args.labels.into_iter().collect(),
+        gateways: args.gateways.iter().map(|(node, _)| node.clone()).collect(),
+    };
+    let mut client: VpnClient = session.write(Method::POST, &session.tenant_path("vpn-clients"), &asked).await?;
+    if session.global.dry_run {
+        return session.say_done("");
+    }
+    for (gateway, (_, named)) in client.gateways.iter_mut().zip(args.gateways) {
+        gateway.endpoint = named.unwrap_or(std::mem::take(&mut gateway.endpoint));
+    }
+    let text = configuration(&client, &STANDARD.encode(private));
+    output::one(session.global.output, &json!({ "client": client, "configuration": text }), &client.name, || {
+        text.clone()
+    })?;
+    if let Some(code) = qr_code(&text).filter(|_| args.qr || std::io::stdout().is_terminal()) {
+        session.say(&code);
+    }
+    session.say("the private key is shown only now. Scan the code with the WireGuard app, or save the text: wg-quick up ./NAME.conf");
+    Ok(())
+}
+
+/// `vpn`.
+pub async fn run(session: &mut Session, command: VpnCommand) -> Result<()> {
+    let path = session.tenant_path("vpn-clients");
+    match command {
+        VpnCommand::Create(args) => create(session, args).await,
+        VpnCommand::List(_) => output::list(
+            session.global.output,
+            &list_all::<VpnClient>(session, &path, &list_query(&ListArgs::default())).await?,
+        ),
+        VpnCommand::Delete { name } => {
+            session.write_only(Method::DELETE, &format!("{path}/{}", segment(&name)), &json!({})).await?;
+            session.say_done(&format!("the VPN client {name} is revoked"))
+        }
+    }
+}

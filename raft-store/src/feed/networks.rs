@@ -1,0 +1,192 @@
+//! A network as its nodes need it: its machines and VPN clients, its services and floating addresses, and the same of the networks
+//! to which it has routes.
+
+use std::net::IpAddr;
+
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::{Desired, Labels, Name, NetworkRecord, SERVICE_LABEL, Vni};
+use fabric::records;
+use fabric::wire::{self, Record, WireError};
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::services::{self, Served, ServedServicesV1};
+use crate::command::{FloatingV1, Policy, PolicyKind};
+use crate::state::{PolicyRecord, State};
+
+/// A machine with an owner, as the other machines in one of its networks see it.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct NeighbourV1 {
+    /// The machine.
+    pub machine: MachineId,
+    /// Its name, unique within the network's tenant.
+    pub name: Name,
+    /// Its labels, which firewalls and services use.
+    pub labels: Labels,
+    /// Its addresses in the network.
+    pub addresses: Vec<IpAddr>,
+    /// Its owner.
+    pub node: NodeId,
+    /// The owner's epoch.
+    pub epoch: u64,
+    /// The former owner, until the present one runs the machine.
+    pub previous: Option<NodeId>,
+    /// Whether it is to run and its owner has reported that it does.
+    pub runs: bool,
+}
+/// Current version of a neighbour.
+pub type Neighbour = NeighbourV1;
+
+/// A network with those of its machines that have an owner, and the services that have addresses in it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NetworkView {
+    /// Its record.
+    pub network: NetworkRecord,
+    /// Its VPN clients, and then these machines in order of their ids.
+    pub neighbours: Vec<Neighbour>,
+    /// These services, in order.
+    pub services: Vec<Served>,
+    /// See [`FurtherV1`].
+    pub further: Further,
+    /// The networks to which it has routes, without their own routes.
+    pub routed: Vec<NetworkView>,
+}
+
+impl NetworkView {
+    /// A network with nothing in it.
+    pub fn empty(network: NetworkRecord) -> Self {
+        NetworkView { network, neighbours: vec![], services: vec![], further: Further::default(), routed: vec![] }
+    }
+
+    /// The network in a state; none when no network has this number.
+    pub fn of(state: &State, vni: Vni) -> Option<Self> {
+        let network = state.networks.get(&vni)?;
+        let routed = state.routed_from(network).map(|other| {
+            let mut view = Self::alone(state, other);
+            view.network.firewall.clear();
+            if other.tenant != network.tenant {
+                view.neighbours.iter_mut().for_each(|it| it.labels.retain(|key, _| key == SERVICE_LABEL));
+                view.services.iter_mut().for_each(|it| it.labels.clear());
+            }
+            view
+        });
+        Some(NetworkView { routed: routed.collect(), ..Self::alone(state, network) })
+    }
+
+    /// Appends its frames.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(wire::encode(&self.network));
+        self.encode_content(out);
+        for other in &self.routed {
+            out.extend(wire::encode(&RoutedV1(other.network.clone())));
+            other.encode_content(out);
+        }
+    }
+
+    fn encode_content(&self, out: &mut Vec<u8>) {
+        for some in self.neighbours.chunks(NEIGHBOURS_PER_FRAME) {
+            out.extend(wire::encode(&NeighboursV1(some.to_vec())));
+        }
+        services::encode(&self.services).for_each(|frame| out.extend(frame));
+        if self.further != Further::default() {
+            out.extend(wire::encode(&self.further));
+        }
+    }
+
+    fn alone(state: &State, network: &NetworkRecord) -> Self {
+        let machines = state.members_of(network.vni).filter_map(|(machine, interface)| {
+            let placement = machine.placement.as_ref()?;
+            Some(Neighbour {
+                machine: machine.id,
+                name: machine.name.clone(),
+                labels: machine.spec.labels.clone(),
+                addresses: interface.addresses.clone(),
+                node: placement.node,
+                epoch: placement.epoch,
+                previous: placement.previous.map(|previous| previous.node),
+                runs: machine.desired == Desired::Running && placement.confirmed && !state.is_leaving(machine.id),
+            })
+        });
+        let clients = state.placed_in(PolicyKind::Client, network).into_iter().filter_map(|record| client(record));
+        let floating = state.placed_in(PolicyKind::Floating, network).into_iter().filter_map(|it| match &it.policy {
+            Policy::Floating(floating) => Some((it.key.name.clone(), floating.clone())),
+            _ => None,
+        });
+        NetworkView {
+            neighbours: clients.chain(machines).collect(),
+            services: services::served(state, network),
+            further: Further { lan: state.lan_of(network).map(str::to_owned), floating: floating.collect() },
+            ..Self::empty(network.clone())
+        }
+    }
+}
+
+/// Neighbours in one network, at most as many as fit into a frame.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NeighboursV1(Vec<NeighbourV1>);
+
+/// Number of neighbours in a frame. Each has at most `LABELS_MAX` labels of some hundred bytes, so that they fit.
+const NEIGHBOURS_PER_FRAME: usize = 256;
+
+/// What only some networks have.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct FurtherV1 {
+    /// The interface of hosts at which it is, if it is on a LAN.
+    pub lan: Option<String>,
+    /// Its floating addresses with their names.
+    pub floating: Vec<(String, FloatingV1)>,
+}
+/// Current version of it.
+pub type Further = FurtherV1;
+
+/// Begins a network to which the one before has a route.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub(crate) struct RoutedV1(NetworkRecord);
+
+records!(NeighboursV1 = (163, 1), FurtherV1 = (591, 1), RoutedV1 = (592, 1));
+
+/// A VPN client as an endpoint on the gateway that carries its packets.
+fn client(record: &PolicyRecord) -> Option<Neighbour> {
+    let client = record.client()?;
+    Some(Neighbour {
+        machine: client.id(),
+        name: record.key.name.parse().ok()?,
+        labels: client.labels.clone(),
+        addresses: client.addresses.clone(),
+        node: *client.gateways.first()?,
+        epoch: record.revision,
+        previous: None,
+        // No service leads to it.
+        runs: false,
+    })
+}
+
+/// The networks of the VPN clients whose packets a node carries.
+pub(super) fn of_clients(state: &State, node: NodeId) -> impl Iterator<Item = Vni> {
+    state.policies_of(PolicyKind::Client).filter_map(move |record| {
+        let client = record.client().filter(|client| client.gateways.first() == Some(&node))?;
+        Some(state.network_by_name(record.key.tenant.as_ref()?, &client.network)?.vni)
+    })
+}
+
+/// Reads a frame into the networks that are read so far. False when it is about something else.
+pub(super) fn take(networks: &mut Vec<NetworkView>, kind: u16, frame: &[u8]) -> Result<bool, WireError> {
+    if kind == NetworkRecord::TYPE {
+        networks.push(NetworkView::empty(wire::decode(frame)?));
+        return Ok(true);
+    }
+    if ![RoutedV1::TYPE, NeighboursV1::TYPE, ServedServicesV1::TYPE, FurtherV1::TYPE].contains(&kind) {
+        return Ok(false);
+    }
+    let own = networks.last_mut().ok_or(WireError::Body)?;
+    if kind == RoutedV1::TYPE {
+        own.routed.push(NetworkView::empty(wire::decode::<RoutedV1>(frame)?.0));
+        return Ok(true);
+    }
+    let last = if own.routed.is_empty() { own } else { own.routed.last_mut().ok_or(WireError::Body)? };
+    match kind {
+        NeighboursV1::TYPE => last.neighbours.extend(wire::decode::<NeighboursV1>(frame)?.0),
+        ServedServicesV1::TYPE => last.services.extend(wire::decode::<ServedServicesV1>(frame)?.0),
+        _ => last.further = wire::decode(frame)?,
+    }
+    Ok(true)
+}

@@ -1,0 +1,105 @@
+//! Witnesses: members of Raft that vote on entries which they cannot read.
+//!
+//! Two hosts cannot tell a dead partner from a broken link, so a third vote decides. It has to be a whole vote: a write that
+//! one host and the witness have acknowledged must reach the other host from the witness. So a witness keeps the log, with every
+//! command encrypted by a key that follows from the CA's. It applies none, its snapshots have no records, and if it is elected
+//! it sends its log and hands the leadership on. In all else it is a worker.
+//!
+//! The list of members marks witnesses, because that list is in force before any entry is applied.
+
+use fabric::ids::NodeId;
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+
+use crate::codec::{EntryV1, LogIdV1, PayloadV1};
+use crate::state::State;
+use crate::types::{Member, Membership};
+
+/// Stands in the list of members in the place of a witness's address.
+pub(crate) const MARK: &str = "witness";
+/// The beginning of an encrypted command. No frame begins like this.
+const SEALED: &[u8] = b"\0sealed1";
+
+/// Whether a list of members has a node as a witness.
+pub(crate) fn is_marked(members: &Membership, node: NodeId) -> bool {
+    members.get_node(&Member(node)).is_some_and(|address| address == MARK)
+}
+
+/// The keys of commands, the oldest first. A node without a key of the CA has none.
+pub(crate) struct Keys(Vec<[u8; 32]>);
+
+fn cipher(key: &[u8; 32]) -> LessSafeKey {
+    LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, key).expect("its keys have 32 bytes"))
+}
+
+/// A command is bound to its place in the log, so that a witness cannot repeat it elsewhere.
+fn place(id: LogIdV1) -> [u8; 16] {
+    (u128::from(id.term) << 64 | u128::from(id.index)).to_be_bytes()
+}
+
+/// Whether an entry has a command that is not encrypted.
+pub(crate) fn is_plain(entry: &EntryV1) -> bool {
+    matches!(&entry.payload, PayloadV1::Command(bytes) if !bytes.starts_with(SEALED))
+}
+
+/// Whether an entry has a command that is encrypted.
+pub(crate) fn is_sealed(entry: &EntryV1) -> bool {
+    matches!(&entry.payload, PayloadV1::Command(bytes) if bytes.starts_with(SEALED))
+}
+
+impl Keys {
+    pub(crate) fn of(state: &State) -> Self {
+        let mut cas: Vec<_> = state.cas.values().filter_map(|ca| Some((ca.revision, ca.key_pkcs8.as_ref()?))).collect();
+        cas.sort();
+        Keys(cas.into_iter().map(|(_, key)| blake3::derive_key("smartnode witness log v1", key)).collect())
+    }
+
+    /// Encrypts the command of an entry. None without a key.
+    pub(crate) fn seal(&self, entry: &mut EntryV1) -> Option<()> {
+        let PayloadV1::Command(bytes) = &mut entry.payload else { return Some(()) };
+        let (key, place) = (self.0.first()?, place(entry.id));
+        // The nonce follows from the content: two clusters that were restored from one backup use the same places again.
+        let mut nonce = [0; NONCE_LEN];
+        let mut hash = blake3::Hasher::new_keyed(&blake3::derive_key("smartnode witness nonce v1", key));
+        hash.update(&place).update(bytes).finalize_xof().fill(&mut nonce);
+        cipher(key).seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(place), bytes).ok()?;
+        *bytes = [SEALED, &nonce, bytes].concat();
+        Some(())
+    }
+
+    /// Decrypts the command of an entry, if it is encrypted. None when it is forged, or no key fits.
+    pub(crate) fn open(&self, entry: &mut EntryV1) -> Option<()> {
+        let PayloadV1::Command(bytes) = &mut entry.payload else { return Some(()) };
+        let Some(sealed) = bytes.strip_prefix(SEALED) else { return Some(()) };
+        let (nonce, sealed) = sealed.split_first_chunk::<NONCE_LEN>()?;
+        let with = |key| {
+            let (nonce, mut text) = (Nonce::assume_unique_for_key(*nonce), sealed.to_vec());
+            let length = cipher(key).open_in_place(nonce, Aad::from(place(entry.id)), &mut text).ok()?.len();
+            text.truncate(length);
+            Some(text)
+        };
+        *bytes = self.0.iter().find_map(with)?;
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_opens_only_with_its_key_and_in_its_place() {
+        let plain =
+            EntryV1 { id: LogIdV1 { term: 3, index: 9 }, payload: PayloadV1::Command(b"the key of the CA".to_vec()) };
+        let mut sealed = plain.clone();
+        assert_eq!(Keys(vec![]).seal(&mut sealed), None);
+        Keys(vec![[1; 32]]).seal(&mut sealed).unwrap();
+        assert!(is_plain(&plain) && is_sealed(&sealed) && !is_plain(&sealed));
+        let PayloadV1::Command(bytes) = &sealed.payload else { panic!("{sealed:?}") };
+        assert!(!bytes.windows(3).any(|part| part == b"key"));
+        let open = |keys: &[[u8; 32]], mut entry: EntryV1| Keys(keys.to_vec()).open(&mut entry).map(|()| entry);
+        assert_eq!(open(&[[2; 32], [1; 32]], sealed.clone()), Some(plain));
+        assert_eq!(open(&[[2; 32]], sealed.clone()), None);
+        assert_eq!(open(&[[1; 32]], EntryV1 { id: LogIdV1 { term: 3, index: 10 }, ..sealed.clone() }), None);
+        assert_eq!(open(&[[1; 32]], EntryV1 { payload: PayloadV1::Command(SEALED.to_vec()), ..sealed }), None);
+    }
+}

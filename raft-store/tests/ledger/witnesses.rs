@@ -1,0 +1,79 @@
+//! Two voters and a witness, which votes on entries that it cannot read.
+
+use fabric::model::Role;
+
+use crate::common::{Cluster, eventually, id_of, name, run, tenant};
+
+const WITNESS: usize = 2;
+
+async fn seat(cluster: &Cluster) {
+    cluster.admit(3, Role::Witness).await;
+    for at in 0..3 {
+        let votes = || Some(cluster.ledger(at).status()).filter(|it| !it.changing && it.witnesses == [id_of(3)]);
+        let status = eventually("the witness votes", votes).await;
+        assert_eq!((status.voters.len(), status.tolerance), (2, Some(1)));
+    }
+}
+
+#[test]
+fn writes_that_only_the_witness_has_left_reach_the_other_voter() {
+    run(async {
+        let mut cluster = Cluster::of_two().await;
+        // Enough for a snapshot, with which the witness begins.
+        for number in 0..700 {
+            cluster.write(0, tenant(number)).await.unwrap();
+        }
+        seat(&cluster).await;
+        let leader = cluster.leader().await;
+        let other = 1 - leader;
+        cluster.kill(other).await;
+        for number in 700..720 {
+            cluster.write(leader, tenant(number)).await.unwrap();
+        }
+        cluster.kill(leader).await;
+        cluster.kill(WITNESS).await;
+        cluster.start(WITNESS).await.unwrap();
+        cluster.start(other).await.unwrap();
+        eventually("the other voter leads", || {
+            (cluster.ledger(other).status().leader == Some(id_of(other as u8 + 1))).then_some(())
+        })
+        .await;
+        cluster.write(other, tenant(720)).await.unwrap();
+        assert_eq!(cluster.read(other, |state| state.tenants.len()), 722);
+        cluster.start(leader).await.unwrap();
+        let same = || {
+            (cluster.read(leader, |state| state.digest()) == cluster.read(other, |state| state.digest())).then_some(())
+        };
+        eventually("both voters have one state", same).await;
+
+        assert!(cluster.read(WITNESS, |state| state.cas.is_empty() && !state.tenants.contains_key(&name("t719"))));
+        for file in ["ledger.redb", "ledger.journal"] {
+            let bytes = cluster.hosts[WITNESS].disk.bytes(file);
+            assert!(
+                !bytes.windows(64).any(|part| part == [2; 64]) && !bytes.windows(4).any(|part| part == b"t719"),
+                "{file}"
+            );
+        }
+        assert!(cluster.write(WITNESS, tenant(721)).await.is_err(), "it has the rights of a worker");
+    });
+}
+
+#[test]
+fn a_voter_that_lacks_more_than_the_witness_has_kept_waits_for_the_other_one() {
+    run(async {
+        let mut cluster = Cluster::of_two().await;
+        seat(&cluster).await;
+        let leader = cluster.leader().await;
+        let other = 1 - leader;
+        cluster.kill(other).await;
+        for number in 0..900 {
+            cluster.write(leader, tenant(number)).await.unwrap();
+        }
+        cluster.kill(leader).await;
+        cluster.start(other).await.unwrap();
+        assert!(cluster.write(other, tenant(900)).await.is_err());
+        assert!(cluster.read(other, |state| state.initialized()), "it has not taken the witness's empty snapshot");
+        cluster.start(leader).await.unwrap();
+        eventually("it catches up", || cluster.read(other, |state| (state.tenants.len() > 900).then_some(()))).await;
+    });
+}

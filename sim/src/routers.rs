@@ -1,0 +1,55 @@
+//! Routers with NAT of the strictest kind: another port for each peer, which only that peer may answer, and only for a while.
+//! The router of host 10.x.y.z has the address 11.x.y.z.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+/// A router forgets a flow in which its host has sent nothing for so long, in microseconds.
+const FLOW_US: u64 = 30_000_000;
+
+/// All routers.
+#[derive(Debug, Default)]
+pub struct Routers {
+    hidden: BTreeSet<IpAddr>,
+    /// The public address of each flow from a host to a peer.
+    flows: BTreeMap<(SocketAddr, SocketAddr), SocketAddr>,
+    /// The flow at each public address, and when its host has last sent.
+    ends: BTreeMap<SocketAddr, (SocketAddr, SocketAddr, u64)>,
+}
+
+impl Routers {
+    /// Puts a host behind a router.
+    pub fn hide(&mut self, host: IpAddr) {
+        self.hidden.insert(host);
+    }
+
+    /// The source and the destination with which a packet arrives; none when a router drops it.
+    pub fn pass(&mut self, now_us: u64, mut from: SocketAddr, to: SocketAddr) -> Option<(SocketAddr, SocketAddr)> {
+        if let (IpAddr::V4(own), true) = (from.ip(), self.hidden.contains(&from.ip())) {
+            let ([_, b, c, d], port) = (own.octets(), 1_024 + self.flows.len() as u16);
+            let public = *self.flows.entry((from, to)).or_insert((Ipv4Addr::new(11, b, c, d), port).into());
+            self.ends.insert(public, (from, to, now_us));
+            from = public;
+        }
+        match self.ends.get(&to) {
+            Some((host, peer, at_us)) => (*peer == from && now_us < at_us + FLOW_US).then_some((from, *host)),
+            None => (!self.hidden.contains(&to.ip())).then_some((from, to)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_answers_come_in() {
+        let [home, server, other] = [1, 2, 3].map(|last| SocketAddr::from(([10, 0, 0, last], 7420)));
+        let mut routers = Routers::default();
+        routers.hide(home.ip());
+        let (public, _) = routers.pass(0, home, server).unwrap();
+        assert_eq!(routers.pass(1, server, public), Some((server, home)));
+        let dropped = [(1, server, home), (1, other, public), (FLOW_US, server, public)];
+        assert_eq!(dropped.map(|(at_us, from, to)| routers.pass(at_us, from, to)), [None; 3]);
+    }
+}

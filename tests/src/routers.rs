@@ -1,0 +1,140 @@
+//! Routers with NAT in front of test hosts. Every home has the same private network, and its host the same address.
+#![expect(clippy::disallowed_methods, reason = "drives namespaces and timers, as the world around a node does")]
+
+use std::io::IoSlice;
+use std::net::Ipv4Addr;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use netvirt::netns::Netns;
+use netvirt::tap::Tap;
+use tokio::runtime::{Builder, Runtime};
+use tokio::time::{Instant, sleep_until};
+
+use crate::{Cluster, Reply};
+
+/// How a router translates (RFC 4787).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Nat {
+    /// A host keeps its port, and anybody may send to that of the fabric.
+    FullCone,
+    /// A host keeps its port, and only those to whom it has sent may answer: most routers at home.
+    PortRestricted,
+    /// Another port for each peer: offices, and mobile networks.
+    Symmetric,
+}
+
+/// The routers before one host. Dropping this removes them.
+#[derive(Debug)]
+pub struct Routers {
+    /// Their namespaces, the outermost first.
+    names: Vec<String>,
+    line: Option<Runtime>,
+}
+
+/// Runs a script of `sh -e`.
+///
+/// # Panics
+/// When it fails.
+pub fn shell(script: &str) -> String {
+    Reply::of(&Command::new("sh").args(["-ec", script]).output().expect("sh runs")).ok().stdout
+}
+
+/// Passes frames on after a delay.
+async fn delay(from: Arc<Tap>, to: Arc<Tap>, by: Duration) {
+    let (queue, mut waiting) = tokio::sync::mpsc::channel::<(Instant, Vec<u8>)>(10_000);
+    tokio::spawn(async move {
+        while let Some((due, frame)) = waiting.recv().await {
+            sleep_until(due).await;
+            let _ = to.write(&[IoSlice::new(&frame)]);
+        }
+    });
+    let mut buffer = vec![0; 2_048];
+    while let Ok(length) = from.read(&mut buffer).await {
+        let _full = queue.try_send((Instant::now() + by, buffer[..length].to_vec()));
+    }
+}
+
+/// A line between two interfaces of two namespaces, with this round-trip time.
+fn line(ends: [(&str, &str); 2], round_trip: Duration) -> Runtime {
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
+    let inside = runtime.enter();
+    let [one, other] = ends.map(|(namespace, name)| {
+        let namespace = Netns::from(std::os::fd::OwnedFd::from(
+            std::fs::File::open(format!("/run/netns/{namespace}")).expect("it is there"),
+        ));
+        Arc::new(namespace.within(|| Tap::open_plain(name)).expect("a TAP device"))
+    });
+    runtime.spawn(delay(one.clone(), other.clone(), round_trip / 2));
+    runtime.spawn(delay(other, one, round_trip / 2));
+    drop(inside);
+    runtime
+}
+
+impl Routers {
+    /// Narrows the line of the outermost router, whose other end is at this switch.
+    pub fn narrow(&self, switch: &str, at: usize, mtu: u16) {
+        shell(&format!("ip -n {} link set wan mtu {mtu}; ip -n {switch} link set w{at} mtu {mtu}", self.names[0]));
+    }
+
+    /// Gives the outermost router another public address, as a provider does at night.
+    pub fn readdress(&self, last: u8) {
+        let name = &self.names[0];
+        shell(&format!("ip -n {name} -4 address flush dev wan; ip -n {name} address add 10.77.0.{last}/24 dev wan"));
+    }
+}
+
+impl Drop for Routers {
+    fn drop(&mut self) {
+        self.line.take();
+        for name in &self.names {
+            let _ = Command::new("ip").args(["netns", "delete", name]).status();
+        }
+    }
+}
+
+impl Cluster {
+    /// Puts a host without a daemon behind routers, the outermost first. That one has the address 10.77.0.(101 + `at`).
+    ///
+    /// # Panics
+    /// When the kernel refuses.
+    pub fn hide(&mut self, at: usize, kinds: &[Nat], round_trip: Duration) -> Routers {
+        let (switch, host) = (self.lab.switch(), self.lab.host(at).namespace().expect("a namespace").to_owned());
+        let names: Vec<String> = (0..kinds.len()).map(|n| format!("{host}r{n}")).collect();
+        let mut routers = Routers { names: names.clone(), line: None };
+        names.iter().for_each(|name| drop(shell(&format!("ip netns add {name}"))));
+        let (first, up) = (&names[0], format!("w{at}"));
+        shell(&format!("ip -n {host} link delete eth0"));
+        match round_trip.is_zero() {
+            true => drop(shell(&format!("ip -n {switch} link add {up} type veth peer name wan netns {first}"))),
+            false => routers.line = Some(line([(&switch, &up), (first, "wan")], round_trip)),
+        }
+        shell(&format!("ip -n {switch} link set {up} master br0 up; ip -n {first} link set wan up"));
+        routers.readdress(101 + at as u8);
+        for (n, (name, kind)) in names.iter().zip(kinds).enumerate() {
+            let (inner, end, net) =
+                names.get(n + 1).map_or((&host, "eth0", "192.168.1"), |inner| (inner, "wan", "100.64.0"));
+            let how = if *kind == Nat::Symmetric { "fully-random" } else { "" };
+            let open = if *kind == Nat::FullCone {
+                format!("iifname wan udp dport 7420 dnat to {net}.2")
+            } else {
+                String::new()
+            };
+            shell(&format!(
+                "ip -n {name} link add lan type veth peer name {end} netns {inner}
+                ip -n {name} address add {net}.1/24 dev lan; ip -n {name} link set lan up
+                ip -n {inner} address add {net}.2/24 dev {end}; ip -n {inner} link set {end} up
+                ip -n {inner} route add default via {net}.1
+                nsenter --net=/run/netns/{name} sh -c 'echo 1 > /proc/sys/net/ipv4/ip_forward'
+                nsenter --net=/run/netns/{name} nft 'table ip router {{
+                  chain comes {{ type nat hook prerouting priority dstnat; {open}; }}
+                  chain leaves {{ type nat hook postrouting priority srcnat; oifname wan masquerade {how}; }}
+                  chain own {{ type filter hook input priority 0; iifname wan drop; }}
+                }}'"
+            ));
+        }
+        self.lab.host_mut(at).address = Ipv4Addr::new(192, 168, 1, 2).into();
+        routers
+    }
+}

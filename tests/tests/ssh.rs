@@ -1,0 +1,130 @@
+//! Hosts that are added and upgraded by SSH.
+#![expect(clippy::disallowed_methods, reason = "drives real processes and their files")]
+
+use std::path::PathBuf;
+use std::process::{Child, Stdio};
+
+use smartnode_tests::machines::{IDLE, owner};
+use smartnode_tests::reaching::PATIENCE;
+use smartnode_tests::routers::shell;
+use smartnode_tests::tenants::words;
+use smartnode_tests::{Cluster, Reply, poll, smartnode};
+
+/// A host with OpenSSH and nothing of smartnode. It has its own processes, `/run`, `/var/lib` and `/usr/local/bin`.
+struct Server {
+    process: Child,
+    programs: PathBuf,
+}
+
+impl Server {
+    fn start(cluster: &Cluster, at: usize) -> Self {
+        let (host, programs) = (cluster.lab.host(at), cluster.path(&format!("bin{at}")));
+        std::fs::create_dir(&programs).expect("a directory");
+        let (key, data, bin) = (cluster.path("key").display().to_string(), host.data_dir.display(), programs.display());
+        let script = format!(
+            "mount -t tmpfs none /run; mount -t tmpfs none /var/lib; mkdir /run/sshd /var/lib/smartnode
+            mount --bind {data} /var/lib/smartnode; mount --bind {bin} /usr/local/bin; hostname {}
+            exec /usr/sbin/sshd -D -f /dev/null -h {key} -o ListenAddress={} -o AuthorizedKeysFile={key}.pub -o StrictModes=no",
+            host.name, host.address
+        );
+        let mut command = cluster.command_on(at, "unshare");
+        command.args(words("--mount --uts --pid --fork --mount-proc --kill-child sh -ec")).arg(script);
+        let server = Server { process: command.stdin(Stdio::null()).spawn().expect("unshare runs"), programs };
+        let address = (host.address, 22);
+        poll::until("sshd listens", PATIENCE, || {
+            cluster.in_network(None, || std::net::TcpStream::connect(address).ok())
+        });
+        server
+    }
+
+    /// Replaces apt-get by a script that notes its calls and ends with this code.
+    fn set_apt(&self, code: u8) {
+        let script =
+            format!("#!/bin/sh\necho \"$*\" >> /usr/local/bin/calls\necho 'E: the mirror says {code}'\nexit {code}\n");
+        std::fs::write(self.programs.join("apt-get"), script).expect("a file");
+        shell(&format!("chmod +x {}/apt-get", self.programs.display()));
+    }
+
+    fn program_bytes(&self) -> u64 {
+        self.programs.join("smartnode").metadata().expect("it is installed").len()
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn by_ssh(cluster: &Cluster, line: &str, rest: &str) -> Reply {
+    let (key, known) = (cluster.path("key"), cluster.path("known"));
+    let options = format!(
+        "IdentityFile={} UserKnownHostsFile={} StrictHostKeyChecking=accept-new BatchMode=yes",
+        key.display(),
+        known.display()
+    );
+    let options: String = options.split(' ').map(|option| format!(" --ssh-option {option}")).collect();
+    cluster.cli(0, &words(&format!("{line}{options} {rest}")))
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn hosts_are_added_and_upgraded_in_turn_until_one_fails() {
+    let mut cluster = Cluster::hosts(4, "ssh");
+    let (old, new, key) = (cluster.path("old"), cluster.path("new"), cluster.path("key"));
+    let (old, new, key, own) = (old.display(), new.display(), key.display(), smartnode());
+    shell(&format!(
+        "ssh-keygen -q -t ed25519 -N '' -f {key}; strip -o {old} {}; cp {old} {new}; echo >> {new}",
+        own.display()
+    ));
+    let servers = [1, 2, 3].map(|at| Server::start(&cluster, at));
+    cluster.init();
+    by_ssh(&cluster, "node add root@10.77.0.1", "").expect_failure("ssh does not reach");
+    by_ssh(&cluster, "node add root@10.77.0.2", &format!("--program {key}.pub")).expect_failure("does not run here");
+    for (n, role) in [(2, "voter"), (3, "voter"), (4, "worker")] {
+        let added = by_ssh(
+            &cluster,
+            &format!("node add root@10.77.0.{n} --role {role}"),
+            &format!("--program {old} -- --zone z{n}"),
+        );
+        assert_eq!(added.ok().stdout, format!("n{n}\n"));
+    }
+    by_ssh(&cluster, "node add root@10.77.0.2", "").expect_failure("a node already");
+    cluster.wait_alive(0, 4);
+    cluster.wait_tolerance(0);
+    let kernel = shell("uname -r");
+    poll::until("all nodes tell their kernel", PATIENCE, || {
+        (cluster.say("node list").stdout.matches(kernel.trim()).count() == 4).then_some(())
+    });
+    cluster.pack(0);
+    if owner(&cluster.create(0, "web", &[], IDLE)) != Some(1) {
+        cluster.say("machine move web --to n2 --wait");
+    }
+    cluster.exec(0, "web", &["/bin/sh", "-c", "echo kept > /note"]).ok();
+
+    let upgrade = |nodes: &str| {
+        by_ssh(&cluster, &format!("node upgrade {nodes} --packages --patience 90s"), &format!("--program {new}"))
+    };
+    upgrade("n2=root@10.77.0.3").expect_failure("is not the host of n2");
+    let before = servers[0].program_bytes();
+    [0, 100, 0].into_iter().zip(&servers).for_each(|(code, server)| server.set_apt(code));
+    let stopped = upgrade("n2 n3 n4");
+    stopped.expect_failure("the mirror says 100");
+    stopped.expect_failure("stopped at n3");
+    assert_eq!([servers[0].program_bytes(), servers[2].program_bytes()], [before + 1, before]);
+    assert!(!servers[2].programs.join("calls").exists());
+    assert_eq!(cluster.inspect(0, "web").map(|web| owner(&web)), Some(Some(1)), "it is back");
+
+    servers[1].set_apt(0);
+    stopped.expect_failure("smartnode node uncordon n3");
+    cluster.say("node uncordon n3");
+    upgrade("n3 n4").ok();
+    for (at, server) in (1..).zip(&servers) {
+        assert_eq!(server.program_bytes(), before + 1);
+        let log = std::fs::read_to_string(cluster.lab.host(at).data_dir.join("smartnode.log")).expect("its log");
+        assert_eq!(log.matches("daemon: ready").count(), 2, "{log}");
+    }
+    assert!(!cluster.say("node list").stdout.contains("draining"));
+    assert_eq!(cluster.exec(0, "web", &["/bin/cat", "/note"]).ok().stdout, "kept\n");
+}

@@ -1,0 +1,57 @@
+//! Two hosts and a witness survive the loss of one host.
+#![expect(clippy::disallowed_methods, reason = "reads the files of real nodes")]
+
+use smartnode_tests::Cluster;
+use smartnode_tests::machines::{IDLE, owner};
+use smartnode_tests::reaching::PATIENCE;
+use smartnode_tests::tenants::words;
+
+/// The beginning of an Ed25519 key in PKCS #8, after its length and version.
+const PRIVATE_KEY: &[u8] = &[0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn two_hosts_with_a_witness_go_on_without_either_and_it_knows_no_secret() {
+    let mut cluster = Cluster::hosts(3, "witn");
+    cluster.init();
+    let token = cluster.token(1);
+    cluster.join(1, &token);
+    cluster.wait_members(2);
+    assert!(cluster.say("status").stdout.contains("add a third node, or a witness"));
+    let made = cluster.say("token create --role witness -o json").json();
+    cluster.join(2, made["token"].as_str().expect("a token"));
+    cluster.wait_tolerance(0);
+    cluster.say("status --check --wait --timeout 60s");
+    assert_eq!(cluster.say("node inspect n3 -o json").json()["role"], "witness");
+    cluster.say("node uncordon n3");
+    cluster.pack(0);
+    let machine = cluster.create(0, "db", &["--exclusive", "--env", "PASSWORD=correct-horse"], IDLE);
+    cluster.cli(0, &words("machine move db --to n3")).expect_failure("no new machines");
+
+    let mut lost = owner(&machine).expect("it runs");
+    for turn in 0..2 {
+        cluster.kill_host(lost);
+        let left = 1 - lost;
+        cluster.wait_on(left, "db", left, PATIENCE);
+        cluster.cli(left, &["tenant", "create", &format!("t{turn}")]).ok();
+        cluster.start(lost);
+        cluster.wait_ready(lost);
+        cluster.wait_tolerance(left);
+        cluster.wait_alive(left, 3);
+        lost = left;
+    }
+
+    let has = |at: usize, bytes: &[u8]| {
+        let files = ["ledger.redb", "ledger.journal", "feed"].map(|name| cluster.lab.host(at).data_dir.join(name));
+        files
+            .iter()
+            .filter_map(|file| std::fs::read(file).ok())
+            .any(|file| file.windows(bytes.len()).any(|part| part == bytes))
+    };
+    for secret in [b"correct-horse", PRIVATE_KEY] {
+        assert!(has(0, secret) && !has(2, secret), "{secret:?}");
+    }
+    cluster.cli(2, &words("token create")).expect_failure("");
+    cluster.say("node remove n3 --yes");
+    cluster.say("tenant create alone");
+}
