@@ -20,7 +20,7 @@ const PYTHON: &str = "/usr/bin/python3";
 fn serve(cluster: &Cluster, program: &str, line: &str, variables: &[(&str, String)]) -> Server {
     let out = File::options().append(true).create(true).open(cluster.path("out")).unwrap();
     let mut command = cluster.command_on(0, program);
-    command.args(words(line)).envs(variables.iter().cloned());
+    command.args(words(line)).envs(variables.iter().cloned()).current_dir(cluster.path(""));
     Server::start(command.stderr(out.try_clone().unwrap()).stdout(out))
 }
 
