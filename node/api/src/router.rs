@@ -33,6 +33,7 @@ fn table() -> OpenApiRouter<Shared> {
         .merge(of_console())
         .merge(of_reports())
         .merge(of_logins())
+        .merge(of_networks())
         .routes(routes!(cluster::healthz))
         .routes(routes!(cluster::readyz))
         .routes(routes!(cluster::metrics_text))
@@ -71,15 +72,6 @@ fn table() -> OpenApiRouter<Shared> {
         .routes(routes!(disks::delete))
         .routes(routes!(disks::restore))
         .routes(routes!(disks::abandon))
-        .routes(routes!(networks::list, networks::create))
-        .routes(routes!(networks::inspect, networks::delete))
-        .routes(routes!(networks::guard))
-        .routes(routes!(networks::guard_machine))
-        .routes(routes!(networks::trace))
-        .routes(routes!(reach::list_clients, reach::create_client))
-        .routes(routes!(reach::delete_client))
-        .routes(routes!(reach::put_floating, reach::delete_floating))
-        .routes(routes!(reach::set_routes))
         .routes(routes!(service::list, service::create))
         .routes(routes!(service::inspect, service::update, service::delete))
         .routes(routes!(service::roll_back))
@@ -96,6 +88,19 @@ fn table() -> OpenApiRouter<Shared> {
         .routes(routes!(streams::copy))
         .routes(routes!(streams::forward))
         .routes(routes!(streams::events))
+}
+
+fn of_networks() -> OpenApiRouter<Shared> {
+    OpenApiRouter::new()
+        .routes(routes!(networks::list, networks::create))
+        .routes(routes!(networks::inspect, networks::delete))
+        .routes(routes!(networks::guard))
+        .routes(routes!(networks::guard_machine))
+        .routes(routes!(networks::trace))
+        .routes(routes!(reach::list_clients, reach::create_client))
+        .routes(routes!(reach::delete_client))
+        .routes(routes!(reach::put_floating, reach::delete_floating))
+        .routes(routes!(reach::set_routes))
 }
 
 fn of_volumes() -> OpenApiRouter<Shared> {

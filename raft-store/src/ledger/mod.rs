@@ -254,12 +254,7 @@ impl Registration {
                 seen: watch::Sender::new(seen),
                 leaving: Mutex::default(),
             });
-            inner.keep_fed(&inner.view.borrow());
-            let weak = Arc::downgrade(&inner);
-            inner.spawn(writing::forwarder(weak.clone(), queue));
-            inner.spawn(compacting::drive(weak.clone(), growth, snapshot_every));
-            inner.drive(&weak);
-            let _ = self.slot.set(weak);
+            let _ = self.slot.set(inner.begin(queue, growth, snapshot_every));
             Ok(Ledger { inner })
         })
     }
@@ -363,6 +358,21 @@ impl Ledger {
 }
 
 impl Inner {
+    /// Starts the tasks of a ledger. They hold what this returns, and end with the ledger.
+    fn begin(
+        self: &Arc<Self>,
+        queue: mpsc::Receiver<writing::Pending>,
+        growth: watch::Receiver<u64>,
+        snapshot_every: u64,
+    ) -> Weak<Self> {
+        self.keep_fed(&self.view.borrow());
+        let weak = Arc::downgrade(self);
+        self.spawn(writing::forwarder(weak.clone(), queue));
+        self.spawn(compacting::drive(weak.clone(), growth, snapshot_every));
+        self.drive(&weak);
+        weak
+    }
+
     fn tasks(&self) -> MutexGuard<'_, JoinSet<()>> {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
