@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use smartnode_tests::hosts::SmallDisk;
+use smartnode_tests::machines::{IDLE, is_running, pid};
 use smartnode_tests::{Cluster, http, poll};
 
 /// Size of a disk that is large enough for a node, but full soon.
@@ -175,4 +176,20 @@ fn a_damaged_log_record_is_named_refused_and_replaced_by_a_new_join() {
         let after = cluster.cli(victim, &["status", "-o", "json"]).ok().json()["node_id"].clone();
         assert_ne!(before, after, "a node of its own");
     }
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_volume_whose_file_system_has_errors_is_checked_without_being_asked() {
+    let cluster = Cluster::of(1, "ailing");
+    cluster.pack(0);
+    cluster.say("volume create data --size 32MiB");
+    let made = cluster.create(0, "db", &["-v", "data:/data", "--stop-timeout", "1s"], IDLE);
+    let mounts = cluster.exec(0, "db", &["/bin/cat", "/proc/mounts"]).ok().stdout;
+    let device = mounts.lines().find_map(|line| line.strip_prefix("/dev/")?.split_once(" /data ")).unwrap().0;
+    std::fs::write(format!("/sys/fs/ext4/{device}/trigger_fs_error"), "a write has failed").unwrap();
+    let is_anew = |machine: &serde_json::Value| is_running(machine) && pid(machine) != pid(&made);
+    cluster.wait_machine(0, "db", "is started anew", Duration::from_secs(120), is_anew);
+    assert!(cluster.say("events").stdout.contains("volume-checked"));
+    cluster.exec(0, "db", &["/bin/sh", "-c", "echo again > /data/file"]).ok();
 }

@@ -18,6 +18,7 @@ use tokio::io::DuplexStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::ailing::Restarts;
 use super::copier::CALM;
 use super::{home_here, kept, moment};
 use crate::cleanup::driver::QUARANTINE;
@@ -93,11 +94,13 @@ pub async fn run(context: Arc<Context>) {
     let cluster = &context.cluster;
     let (mut ledger, mut sizes) = (cluster.ledger.changed(), BTreeMap::new());
     let (mut unneeded, mut due) = (BTreeMap::new(), Instant::now() + LOOK);
+    let mut restarts = Restarts::default();
     // Filling a volume may take hours, and nothing else waits for it.
     let (mut filling, mut busy) = (JoinSet::new(), BTreeSet::new());
     loop {
         if due <= Instant::now() {
             sweep(&context, &mut unneeded, &mut sizes).await;
+            restart_ailing(&context, &mut restarts).await;
             due = Instant::now() + LOOK;
         }
         let (steps, empty) = cluster.ledger.read(|state| {
@@ -308,6 +311,16 @@ async fn inspect(context: &Context, held: &BTreeMap<VolumeId, Held>, sizes: &mut
             Some(_) => Happening { kind: "volume-errors", subject, message, data: vec![] },
             None => Happening { kind: "volume-full", subject, message, data: vec![] },
         });
+    }
+}
+
+/// Has the file systems checked that were found to have errors.
+async fn restart_ailing(context: &Context, restarts: &mut Restarts) {
+    for id in context.hosting.copying.problems().into_keys() {
+        let volume = context.cluster.ledger.read(|state| state.volumes.get(&id).cloned());
+        if let (Some(volume), Some(_)) = (volume, context.hosting.volumes.ailing(id).await) {
+            restarts.begin(context, &volume).await;
+        }
     }
 }
 

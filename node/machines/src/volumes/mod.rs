@@ -28,6 +28,7 @@ use smartnode_storage::volumes::Stamp;
 
 use crate::context::Context;
 
+mod ailing;
 pub mod astray;
 pub mod backup;
 pub mod carry;
