@@ -31,6 +31,8 @@ const OFFLOADS: libc::c_uint = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F
 
 mod ask {
     nix::ioctl_write_int!(tunsetiff, b'T', 202);
+    nix::ioctl_write_int!(tunsetpersist, b'T', 203);
+    nix::ioctl_write_int!(tunsetowner, b'T', 204);
     nix::ioctl_write_int!(tunsetoffload, b'T', 208);
     nix::ioctl_write_ptr!(tunsetvnetle, b'T', 220, libc::c_int);
     nix::ioctl_write_ptr_bad!(siocsiftxqlen, libc::SIOCSIFTXQLEN, libc::ifreq);
@@ -87,6 +89,20 @@ impl Tap {
     /// The same.
     pub fn open_plain(name: &str) -> io::Result<Self> {
         Self::with(name, 0, PLAIN_QUEUE_FRAMES)
+    }
+
+    /// Makes a device that stays without an end, for a user of its namespace to open.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn leave(name: &str, owner: u32) -> io::Result<()> {
+        let tap = Self::open_plain(name)?;
+        // SAFETY: both take a number.
+        unsafe {
+            ask::tunsetowner(tap.file.as_raw_fd(), owner.into())?;
+            ask::tunsetpersist(tap.file.as_raw_fd(), 1)?;
+        }
+        Ok(())
     }
 
     fn with(name: &str, offloads: libc::c_uint, queue_frames: libc::c_int) -> io::Result<Self> {

@@ -5,7 +5,7 @@ use smartnode_daemon::{daemon, restore};
 
 fn main() -> std::process::ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
-    if let Some(code) = smartnode_runtime::supervisor::dispatch(&args) {
+    if let Some(code) = smartnode_runtime::supervisor::dispatch(&args).or_else(|| smartnode_vm::dispatch(&args)) {
         return std::process::ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
     smartnode_cli::main(Daemon { run: daemon::run, restore: restore::restore })

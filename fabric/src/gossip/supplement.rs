@@ -13,7 +13,7 @@ use super::statement::{StatementError, hex, unhex};
 use crate::identity::{NodeKey, verify_signature};
 use crate::ids::{MachineId, NodeId, VolumeId};
 use crate::limits::{ANCHORS_MAX, KERNEL_BYTES_MAX, RELAYED_TOLD_MAX};
-use crate::model::{Ailing, Hidden, HostFacts, Pressure};
+use crate::model::{Ailing, Hidden, HostFacts, Hypervisor, Pressure};
 use crate::wire::Record;
 use crate::{records, wire};
 
@@ -28,7 +28,7 @@ const AILING_MACHINES_MAX: usize = 32;
 /// A supplement names at most this many volumes with problems.
 const AILING_VOLUMES_MAX: usize = 16;
 /// Largest statement: the machines and volumes, the facts of the host, the key and signature, and the frames.
-const BYTES_MAX: usize = 16 * (UNREADY_MAX + AILING_MACHINES_MAX + AILING_VOLUMES_MAX) + 1_024;
+const BYTES_MAX: usize = 16 * (UNREADY_MAX + AILING_MACHINES_MAX + AILING_VOLUMES_MAX) + 1_152;
 
 /// Information that a node publishes in addition to its state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -148,9 +148,10 @@ fn open(node: NodeId, text: &str) -> Result<(u64, Supplement), StatementError> {
         return Err(StatementError::Forged);
     }
     let Pressure { cpu_percent, memory_percent, io_percent } = supplement.pressure.unwrap_or_default();
-    let HostFacts { kernel, hidden, .. } = &supplement.host;
+    let HostFacts { kernel, hidden, hypervisor, .. } = &supplement.host;
     let is_long = |it: &Hidden| it.anchors.len() > ANCHORS_MAX || it.relayed.len() > RELAYED_TOLD_MAX;
     let is_plain = kernel.len() <= KERNEL_BYTES_MAX && kernel.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_plain = is_plain && hypervisor.as_ref().is_none_or(Hypervisor::is_plain);
     if cpu_percent.max(memory_percent).max(io_percent) > 100 || !is_plain || hidden.as_ref().is_some_and(is_long) {
         return Err(StatementError::Bounds);
     }
@@ -291,8 +292,15 @@ mod tests {
         let (a, other) = (key(1), NodeId([2; 32]));
         let (anchors, relayed) = (vec![other; ANCHORS_MAX], vec![(other, other); RELAYED_TOLD_MAX]);
         let hidden = Hidden { address: "[2001:db8::1]:7420".parse().unwrap(), anchors, relayed };
-        let host =
-            HostFacts { kernel: "6".repeat(KERNEL_BYTES_MAX), is_reboot_due: true, hidden: Some(hidden.clone()) };
+        let host = HostFacts {
+            kernel: "6".repeat(KERNEL_BYTES_MAX),
+            is_reboot_due: true,
+            hidden: Some(hidden.clone()),
+            hypervisor: Some(Hypervisor {
+                processor: "x".repeat(crate::model::PROCESSOR_BYTES_MAX),
+                ..Hypervisor::default()
+            }),
+        };
         let (machines, volumes) = (0..99).map(|id| (MachineId([id; 16]), VolumeId([id; 16]))).unzip();
         let ailing = Ailing { machines, volumes, ..Ailing::default() };
         let mut full = Supplement { host, ailing, ..unready(&(0..=u8::MAX).collect::<Vec<_>>()) };

@@ -40,6 +40,7 @@ pub fn spec(spec: &MachineSpec) -> Result<(), Invalid> {
     attachments(&spec.networks)?;
     firewall(&spec.firewall)?;
     spec.options.check()?;
+    super::kinds::check_kind(spec)?;
     publish(&spec.ports().collect::<Vec<_>>())
 }
 

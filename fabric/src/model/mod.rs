@@ -6,6 +6,8 @@
 mod access;
 pub mod check;
 pub mod firewall;
+mod guest;
+mod kinds;
 mod machine;
 mod names;
 mod network;
@@ -18,6 +20,7 @@ mod volume;
 mod walls;
 
 pub use access::*;
+pub use guest::*;
 pub use machine::*;
 pub use names::{INTERNAL_DOMAIN, Name, NameError};
 pub use network::*;

@@ -186,6 +186,8 @@ pub struct HostFacts {
     pub is_reboot_due: bool,
     /// None unless it is behind NAT.
     pub hidden: Option<Hidden>,
+    /// None unless it runs virtual machines.
+    pub hypervisor: Option<super::Hypervisor>,
 }
 
 /// The state that a node gossips about itself (at most `GOSSIP_STATE_BYTES_MAX` framed and signed).

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use super::check::Invalid;
 use super::check::rule::{ENTRY_BYTES_MAX, LIST_MAX, at_most, invalid, list, texts};
+use super::guest::{Card, MachineKind};
 use super::{Name, Publish};
 use crate::ids::Digest;
 use crate::limits::{COMMAND_ARGS_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX, ENV_MAX, OPTIONS_BYTES_MAX, PATH_BYTES_MAX};
@@ -78,7 +79,7 @@ pub enum Init {
 }
 
 impl Init {
-    fn is_default(&self) -> bool {
+    pub(super) fn is_default(&self) -> bool {
         *self == Init::default()
     }
 
@@ -215,6 +216,27 @@ pub struct MachineOptions {
     /// Its tenant is guarded, so it sees less of its host and may take less of it. A node sets this, too.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub guarded: bool,
+    /// What it is.
+    #[serde(skip_serializing_if = "MachineKind::is_default")]
+    pub kind: MachineKind,
+    /// A virtual machine boots by UEFI instead of a BIOS.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub uefi: bool,
+    /// A virtual machine sees the processor of its host instead of a model that all hosts have.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub host_cpu: bool,
+    /// A virtual machine has SATA disks and Intel cards, for systems without drivers for virtio.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_virtio: bool,
+    /// Public keys that cloud-init lets into a virtual machine.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ssh_keys: Vec<String>,
+    /// User data for cloud-init.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cloud_init: String,
+    /// The network cards of a virtual machine. A node fills them in when it starts the machine.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cards: Vec<Card>,
     /// Fields of later versions of the program.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
@@ -236,7 +258,7 @@ impl MachineOptions {
         match self {
             _ if *self == MachineOptions::default() => 1,
             _ if *self == known_first => 2,
-            _ if self.has_own_volumes() || self.engine => 4,
+            _ if self.has_own_volumes() || self.engine || self.is_vm() => 4,
             _ if !self.hostname.is_empty() || !self.unset_env.is_empty() || has_many_bytes(&self.files) => 4,
             _ => 3,
         }

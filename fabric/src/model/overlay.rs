@@ -75,4 +75,8 @@ impl InterfaceV1 {
     }
 }
 
+/// Bytes of a packet in a network whose MTU is left to the nodes: with the headers of the tunnel it fits the paths of 1,500
+/// bytes that are usual, so that a frame is a datagram.
+pub const MTU: u16 = 1_400;
+
 records!(NetworkRecordV1 = (24, 1));

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use fabric::model::Subnet;
 
 use super::links::Links;
-use super::{BRIDGE, PORT, Port, Switch, SwitchError, kernel, nft, no_probing, rules, setting};
+use super::{BRIDGE, PORT, Port, Switch, SwitchError, guests, kernel, nft, no_probing, rules, setting};
 use crate::directory::Network;
 use crate::netns::Netns;
 use crate::tap::Tap;
@@ -61,6 +61,9 @@ pub async fn attach_to_lan(
 ) -> Result<(), SwitchError> {
     let host = Netns::of_process(std::process::id()).map_err(kernel("opening this host's network namespace"))?;
     let (outside, inside, end) = (Links::inside(&host)?, Links::inside(of_machine)?, port.name().replace(PORT, "e-"));
+    if guests::bridge_of(&inside, interface).await?.is_some() {
+        return Err(kernel("a card on a LAN")(std::io::Error::other("only containers get one")));
+    }
     if inside.index(interface).await?.is_none() {
         if inside.index(&end).await?.is_none() {
             let name = network.lan.clone().unwrap_or_default();

@@ -62,6 +62,17 @@ impl Links {
         }
     }
 
+    /// The hardware address of the interface with this name, if there is one.
+    pub(super) async fn address(&self, name: &str) -> Result<Option<Vec<u8>>, SwitchError> {
+        let links = self.handle.link().get().match_name(name.to_owned()).execute();
+        let address = |it| if let LinkAttribute::Address(address) = it { Some(address) } else { None };
+        match std::pin::pin!(links).try_next().await {
+            Ok(found) => Ok(found.and_then(|link| link.attributes.into_iter().find_map(address))),
+            Err(error) if is_absent(&error) => Ok(None),
+            Err(error) => Err(refused(format!("looking for {name}"))(error)),
+        }
+    }
+
     pub(super) async fn names(&self) -> Result<Vec<String>, SwitchError> {
         let links: Vec<_> =
             self.handle.link().get().execute().try_collect().await.map_err(refused("listing interfaces"))?;
@@ -97,6 +108,12 @@ impl Links {
         let bridge = LinkBridge::new(name).mcast_querier(true).mcast_query_use_ifaddr(true);
         let bridge = bridge.address(mac.0.to_vec()).down().build();
         self.handle.link().add(bridge).execute().await.map_err(refused("making the bridge"))
+    }
+
+    /// Has an interface take frames for other addresses, too.
+    pub(super) async fn take_all(&self, name: &str) -> Result<(), SwitchError> {
+        let link = LinkUnspec::new_with_index(self.existing(name).await?).promiscuous(true).build();
+        self.set("having an interface take all frames", link).await
     }
 
     /// Makes a pair of interfaces: `name` here, and `end` in another namespace.

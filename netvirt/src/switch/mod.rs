@@ -18,6 +18,7 @@
 mod exceptions;
 mod firewall;
 mod foreign;
+mod guests;
 mod links;
 mod loopback;
 mod outside;
@@ -43,6 +44,7 @@ use tokio::time::timeout;
 pub use self::exceptions::attach_to_lan;
 pub use self::firewall::{Guarded, Tagged};
 pub use self::foreign::{closed, in_the_way, is_opened, remedy};
+pub use self::guests::make_cards;
 use self::links::Links;
 pub use self::outside::{Outside, Way, own_subnets};
 use self::rules::{FABRIC, TABLE};
@@ -204,17 +206,10 @@ impl Switch {
     ) -> Result<(), SwitchError> {
         let name = port.name();
         nft(&self.namespace, &rules::port(&name, port)).await?;
-        // The machine's end has a unique name until it is in the machine's namespace, where `interface` is free.
-        let (inside, end) = (Links::inside(of_machine)?, name.replace(PORT, "e-"));
-        let is_inside = inside.index(&end).await?.is_some() || inside.index(interface).await?.is_some();
-        if self.links.index(&name).await?.is_none() || !is_inside {
-            // An interface that leads elsewhere is from the machine's last run: an open connection keeps that namespace
-            // alive.
-            self.links.remove(&name).await?;
-            self.links.make_pair(&name, &end, of_machine).await?;
-        }
-        if inside.index(&end).await?.is_some() {
-            inside.rename(&end, interface, port.mac).await?;
+        let (inside, is_guest) = self.connect(port, of_machine, interface).await?;
+        if is_guest {
+            self.links.plug(&name, BRIDGE, self.network.mtu, false).await?;
+            return self.links.place(&name, port.mac).await;
         }
         let own_ways = || no_probing(interface).and_then(|()| of_ipv6(interface, "accept_ra", "0"));
         of_machine.within(own_ways).map_err(kernel(format!("settings of {interface}")))?;
@@ -228,6 +223,36 @@ impl Switch {
             self.lead_to_resolver(port, of_machine, &inside, interface).await?;
         }
         Ok(())
+    }
+
+    /// Does the slow part of [`Switch::attach`] ahead: the machine gets its interface, which leads nowhere yet.
+    ///
+    /// # Errors
+    /// See [`SwitchError`].
+    pub async fn expect(&self, port: &Port, of_machine: &Netns, interface: &str) -> Result<(), SwitchError> {
+        self.connect(port, of_machine, interface).await.map(drop)
+    }
+
+    /// Makes the pair of interfaces. Returns the machine's links, and whether it is a virtual one.
+    async fn connect(&self, port: &Port, of_machine: &Netns, interface: &str) -> Result<(Links, bool), SwitchError> {
+        let name = port.name();
+        // The machine's end has a unique name until it is in the machine's namespace, where `interface` is free.
+        let (inside, end) = (Links::inside(of_machine)?, name.replace(PORT, "e-"));
+        let is_inside = inside.index(&end).await?.is_some() || inside.index(interface).await?.is_some();
+        if self.links.index(&name).await?.is_none() || !is_inside {
+            // An interface that leads elsewhere is from the machine's last run: an open connection keeps that namespace
+            // alive.
+            self.links.remove(&name).await?;
+            self.links.make_pair(&name, &end, of_machine).await?;
+        }
+        let of_guest = guests::bridge_of(&inside, interface).await?;
+        if inside.index(&end).await?.is_some() {
+            inside.rename(&end, interface, if of_guest.is_some() { guests::OF_INTERFACE } else { port.mac }).await?;
+        }
+        if let Some(bridge) = &of_guest {
+            inside.plug(interface, bridge, self.network.mtu, true).await?;
+        }
+        Ok((inside, of_guest.is_some()))
     }
 
     /// Makes the name server's second address lead to this network, if the machine has an IPv4 address in it.

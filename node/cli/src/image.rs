@@ -22,6 +22,7 @@ use smartnode_api::types::{
 use smartnode_settings::error::Result;
 use smartnode_storage::registry::Reference;
 
+pub use self::archive::import;
 pub use self::login::for_image;
 use self::lookup::path_of;
 pub use self::lookup::{familiar, find};

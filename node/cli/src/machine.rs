@@ -2,6 +2,7 @@
 //! modules.
 
 pub mod create;
+pub mod guest;
 
 use axum::http::Method;
 use clap::{Args, Subcommand};

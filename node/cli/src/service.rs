@@ -139,7 +139,10 @@ async fn wait(session: &mut Session, service: Service) -> Result<Service> {
 
 async fn create(session: &mut Session, args: CreateServiceArgs) -> Result<()> {
     let scaling = args.scaling.scaling();
-    let CreateArgs { name, image, flags, command } = args.machine;
+    let CreateArgs { name, image, mut flags, command } = args.machine;
+    if flags.guest.is_vm() && !flags.disk.are_given() && !flags.inside.volumes.iter().any(|it| it.ends_with(":/")) {
+        flags.inside.volumes.push(format!("{name}-disk-#:/"));
+    }
     let Some(machine) = machine::create::spec(session, (&name, &image), flags, command).await? else { return Ok(()) };
     let spec = ServiceSpec {
         // A service that may scale to zero starts with one machine, as a test.

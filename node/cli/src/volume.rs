@@ -151,6 +151,9 @@ pub struct DiskFlags {
     /// Bring the copies up to date this often [default: 10s]
     #[arg(long, value_name = "DURATION", value_parser = units::duration, requires = "copies")]
     every: Option<Duration>,
+    /// Keep its disk on a volume, NAME-disk, of this size, as virtual machines always do [default: 10GiB, or what its image needs]
+    #[arg(long = "disk", value_name = "SIZE", value_parser = units::size)]
+    pub size: Option<u64>,
 }
 
 impl DiskFlags {
@@ -159,28 +162,49 @@ impl DiskFlags {
     ///
     /// # Errors
     /// Errors of the API.
-    pub async fn volume(&self, session: &mut Session, machine: &str) -> Result<Option<String>, CliError> {
-        let Some(copies) = self.copies else { return Ok(None) };
+    pub async fn volume(
+        &self,
+        session: &mut Session,
+        machine: &str,
+        size: Option<u64>,
+    ) -> Result<Option<String>, CliError> {
+        if self.copies.is_none() && size.is_none() {
+            return Ok(None);
+        }
         let name = format!("{machine}-disk");
         // The idempotency key belongs to the request that creates the machine. This request can be repeated without a
         // key.
         let key = session.client.idempotency_key.take();
-        let made = self.make(session, &name, copies).await;
+        let made = self.make(session, &name, size).await;
         session.client.idempotency_key = key;
         made.map(|_| Some(format!("{name}:/")))
     }
 
-    async fn make(&self, session: &mut Session, name: &str, copies: u32) -> Result<Volume, CliError> {
+    /// Whether they ask for a volume.
+    pub fn are_given(&self) -> bool {
+        self.copies.is_some() || self.size.is_some()
+    }
+
+    async fn make(&self, session: &mut Session, name: &str, size: Option<u64>) -> Result<Volume, CliError> {
         let (path, every_ms) = (path(session, name), self.every.map(millis));
         match session.client.get::<Answer<Volume>>(&path).await.map_err(CliError::from) {
             Err(error) if error.exit == Exit::NotFound => {
                 let new = CreateVolume::named(name.to_owned());
-                let new = CreateVolume { copies, every_ms: every_ms.unwrap_or(new.every_ms), ..new };
+                let new = CreateVolume {
+                    copies: self.copies.unwrap_or(0),
+                    every_ms: every_ms.unwrap_or(new.every_ms),
+                    size_bytes: size.unwrap_or(new.size_bytes),
+                    ..new
+                };
                 session.write(Method::POST, &session.tenant_path("volumes"), &new).await
             }
             Err(error) => Err(error),
-            Ok(_) => {
-                let update = UpdateVolume { copies: Some(copies), every_ms, size_bytes: None };
+            Ok(there) => {
+                session.say(&format!("the volume {name} exists: the machine gets it with all that it has"));
+                if !self.are_given() {
+                    return Ok(there.item);
+                }
+                let update = UpdateVolume { copies: self.copies, every_ms, size_bytes: self.size };
                 session.write(Method::PATCH, &path, &update).await
             }
         }

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use smartnode_machines::disks::{DeleteAskV1, DisksV1, RestoreAskV1};
 use smartnode_machines::moving::destination::{SurveyAnswerV1, SurveyAskV1};
 use smartnode_machines::moving::driver::{MoveAskV1, MoveNewsV1};
+use smartnode_machines::moving::live::MemoryAskV1;
 use smartnode_machines::moving::marker::MarkersV1;
 use smartnode_machines::operations::elsewhere::{OperationAnswerV1, OperationAskV1};
 use smartnode_machines::secrets::{OpenAskV1, SealAskV1, SealedV1};
@@ -49,6 +50,7 @@ fn feed_all(body: &[u8]) {
         BuryAskV1,
         MoveAskV1,
         MoveNewsV1,
+        MemoryAskV1,
         MarkersV1,
         ClusterFileV1,
         ImageAskV1,

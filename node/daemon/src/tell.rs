@@ -1,5 +1,6 @@
 //! Gossips the state and the resources of this node.
 
+use std::task::Poll;
 use std::time::Duration;
 
 use fabric::gossip::Supplement;
@@ -48,7 +49,8 @@ fn facts(cluster: &Cluster, hosting: &Hosting) -> HostFacts {
         return HostFacts::default();
     }
     let (kernel, is_reboot_due) = hosting.host.kernel();
-    HostFacts { kernel, is_reboot_due, hidden: cluster.advertise.hidden() }
+    let hypervisor = if let Poll::Ready(found) = hosting.host.hypervisor() { found } else { None };
+    HostFacts { kernel, is_reboot_due, hidden: cluster.advertise.hidden(), hypervisor }
 }
 
 /// Whether two statements differ only in values that change all the time: the load of the host, and the index of its ledger.

@@ -179,6 +179,8 @@ pub fn handlers(starts: &ServerParts, plane: &Plane) -> (Handlers, Registration,
     let here = machines.clone();
     streams.on(LAYER, move |request| moving::incoming::serve(here.clone(), request));
     let here = machines.clone();
+    streams.on(MEMORY, move |request| moving::arrival::serve(here.clone(), request));
+    let here = machines.clone();
     streams.on(MOVE, move |request| moving::driver::serve(here.clone(), request));
     let here = backend.clone();
     streams.on(guests::GUEST, move |request| guests::serve_led(here.clone(), request));

@@ -1,4 +1,4 @@
-//! The engine of JavaScript apps: this node's own program, as an image that only this node needs.
+//! The engine of JavaScript apps and virtual machines: this node's own program, as an image that only this node needs.
 //!
 //! Machines get a copy of the program and not the host's file, which they could otherwise reach through the page cache. It is
 //! packed once in the life of a daemon, so machines that start after an upgrade get the new one.
@@ -8,34 +8,52 @@ use std::sync::Arc;
 use fabric::ids::Digest;
 use fabric::model::{EngineImage, MachineOptions};
 use fabric::rpc::Refusal;
+use smartnode_member::host::Host;
 use smartnode_storage::images::service::Images;
 use tokio::sync::OnceCell;
 
-/// The image of this node's program, with the path of the program in it. Clones share it.
+/// An image of this node's program, with the path of the program in it.
+type Packed = Arc<OnceCell<(EngineImage, String)>>;
+
+/// The images of this node's program. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Engine(Arc<OnceCell<(EngineImage, String)>>);
+pub struct Engine {
+    of_apps: Packed,
+    /// With QEMU.
+    of_guests: Packed,
+}
 
 impl Engine {
-    /// Its digest, once a machine has needed it.
-    pub fn digest(&self) -> Option<Digest> {
-        self.0.get().map(|(image, _)| image.digest)
+    /// The digests of those that a machine has needed.
+    pub fn digests(&self) -> impl Iterator<Item = Digest> {
+        [&self.of_apps, &self.of_guests].into_iter().filter_map(|packed| packed.get().map(|(image, _)| image.digest))
     }
 
-    /// Fills in the image and the entry point for a machine that asks for the engine.
+    /// Fills in the image and the entry point for an app that asks for the engine, or a virtual machine.
     ///
     /// # Errors
     /// When the program cannot be packed.
-    pub async fn give(&self, images: &dyn Images, options: &mut MachineOptions) -> Result<(), Refusal> {
-        if options.engine {
-            let (image, program) = self.0.get_or_try_init(|| pack(images)).await?.clone();
-            (options.engine_image, options.entrypoint) = (Some(image), Some(vec![program]));
-        }
+    pub async fn give(
+        &self,
+        images: &dyn Images,
+        host: &dyn Host,
+        options: &mut MachineOptions,
+    ) -> Result<(), Refusal> {
+        let (image, program) = if options.is_vm() {
+            let pack = || async { ready(images, images.pack_program(host.hypervisor_files()).await?.digest).await };
+            self.of_guests.get_or_try_init(pack).await?.clone()
+        } else if options.engine {
+            let pack = || async { ready(images, images.pack_given(Vec::new(), true).await?.digest).await };
+            self.of_apps.get_or_try_init(pack).await?.clone()
+        } else {
+            return Ok(());
+        };
+        (options.engine_image, options.entrypoint) = (Some(image), Some(vec![program]));
         Ok(())
     }
 }
 
-async fn pack(images: &dyn Images) -> Result<(EngineImage, String), Refusal> {
-    let digest = images.pack_given(Vec::new(), true).await?.digest;
+async fn ready(images: &dyn Images, digest: Digest) -> Result<(EngineImage, String), Refusal> {
     let ready = images.ensure(digest, Vec::new()).await?;
     let program = ready.command.into_iter().next().ok_or_else(|| Refusal::internal("this program is no program"))?;
     Ok((EngineImage { digest, root: ready.rootfs.to_string_lossy().into_owned() }, program))

@@ -13,6 +13,7 @@ pub mod crashes;
 pub mod disks;
 pub mod engine;
 pub mod guard;
+pub mod guests;
 pub mod history;
 pub mod hosting;
 pub mod images;

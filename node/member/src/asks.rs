@@ -45,6 +45,8 @@ pub const IMAGE: Kind = 353;
 pub const MOVE: Kind = 355;
 /// A stream that carries a machine's writable layer.
 pub const LAYER: Kind = 354;
+/// A stream that carries the memory of a virtual machine.
+pub const MEMORY: Kind = 382;
 
 /// Most digests in one [`NAMED`] request.
 pub const NAMED_IMAGES_MAX: usize = 1024;

@@ -72,6 +72,7 @@ pub fn candidate(number: u8) -> Candidate {
         closed: false,
         outdated: false,
         has_image: false,
+        hypervisor: None,
         image_room: ImageRoom::Enough,
         failed: 0,
         has_copies: false,

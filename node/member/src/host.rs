@@ -4,9 +4,10 @@
 
 use std::fmt::Debug;
 use std::net::IpAddr;
+use std::task::Poll;
 
 use fabric::limits::HOST_ADDRESSES_MAX;
-use fabric::model::{Capacity, Pressure, Subnet};
+use fabric::model::{Capacity, Hypervisor, Pressure, Subnet};
 use smartnode_storage::space::{DiskSpace, space};
 
 /// Part of memory and disk that is reserved for the host, as a divisor.
@@ -55,6 +56,14 @@ pub trait Host: Debug + Send + Sync {
     fn kernel(&self) -> (String, bool) {
         (String::new(), false)
     }
+    /// How it runs virtual machines, if it does. Finding that out takes a moment after the daemon's start.
+    fn hypervisor(&self) -> Poll<Option<Hypervisor>> {
+        Poll::Ready(None)
+    }
+    /// QEMU's programs and firmware on it.
+    fn hypervisor_files(&self) -> Vec<std::path::PathBuf> {
+        Vec::new()
+    }
     /// Whether disk space is reserved on it.
     fn has_reserve(&self) -> bool {
         false
@@ -87,12 +96,19 @@ pub struct ThisHost {
     core_millis: u32,
     /// Memory that counts as if the host did not have it.
     kept_bytes: u64,
+    hypervisor: smartnode_vm::host::Watched,
 }
 
 impl ThisHost {
     /// Disk is measured where `data_dir` lies.
     pub fn new(data_dir: &std::path::Path) -> Self {
-        ThisHost { data_dir: data_dir.to_owned(), cores: cores(), core_millis: 1000, kept_bytes: 0 }
+        ThisHost {
+            data_dir: data_dir.to_owned(),
+            cores: cores(),
+            core_millis: 1000,
+            kept_bytes: 0,
+            hypervisor: Default::default(),
+        }
     }
 
     /// Sets how many thousandths of each core are offered.
@@ -152,6 +168,12 @@ impl Host for ThisHost {
         let release = proc_file("sys/kernel/osrelease");
         let release = release.chars().filter(char::is_ascii_graphic).take(fabric::limits::KERNEL_BYTES_MAX).collect();
         (release, std::fs::metadata("/run/reboot-required").is_ok())
+    }
+    fn hypervisor(&self) -> Poll<Option<Hypervisor>> {
+        self.hypervisor.get()
+    }
+    fn hypervisor_files(&self) -> Vec<std::path::PathBuf> {
+        smartnode_vm::host::files()
     }
     fn subnets(&self) -> Vec<Subnet> {
         routes(&proc_file("net/route"))

@@ -39,7 +39,7 @@ use async_trait::async_trait;
 use fabric::codes;
 use fabric::human::with_causes;
 use fabric::ids::{Digest, MachineId};
-use fabric::model::{ImageConfig, MachineSpec, MachineStatus, Name, PastRun, PortKind, Resources, Restart};
+use fabric::model::{Card, ImageConfig, MachineSpec, MachineStatus, Name, PastRun, PortKind, Resources, Restart};
 use fabric::rpc::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
@@ -49,6 +49,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 pub use cgroup::Pool;
 use lease::LEASE_OVER;
 pub use secrets::{SecretFiles, SecretFilesV1};
+
+/// The epoch of a virtual machine that is started to receive a guest from another node. It is in no network, and has no volumes.
+pub const AWAITING: u64 = 0;
 
 /// Everything that is needed to start a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -342,6 +345,14 @@ pub struct LogQuery {
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
+/// A connection to the monitor of a virtual machine.
+pub struct Monitor {
+    /// Its lines.
+    pub control: Box<dyn Duplex>,
+    /// The guest's memory.
+    pub memory: Box<dyn Duplex>,
+}
+
 /// Connects machines to their networks.
 #[async_trait]
 pub trait Plugs: Send + Sync + Debug {
@@ -350,6 +361,22 @@ pub trait Plugs: Send + Sync + Debug {
     /// # Errors
     /// When that is impossible, with the reason as users read it. The machine is not started then.
     async fn plug(&self, machine: MachineId, epoch: u64, namespace: OwnedFd) -> Result<(), String>;
+
+    /// Prepares the interfaces of a machine that is [`AWAITING`] its guest, so that plugging it in is quick.
+    ///
+    /// # Errors
+    /// The same.
+    async fn expect(&self, _machine: MachineId, _namespace: OwnedFd) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Makes the cards of a virtual machine in its network namespace, before it is plugged in. Its root is the user `owner`.
+    ///
+    /// # Errors
+    /// The same.
+    async fn make_cards(&self, _namespace: OwnedFd, _cards: &[Card], _owner: u32) -> Result<(), String> {
+        Err("virtual machines have no networks here".to_owned())
+    }
 }
 
 /// Runs machines. Every method may be called again: what is done already is a success.
@@ -373,6 +400,23 @@ pub trait Runtime: Send + Sync + Debug {
     /// [`RuntimeError::Start`] when the program cannot be started, [`RuntimeError::State`] when it is up already
     /// at another epoch.
     async fn start(&self, launch: &Launch) -> Result<(), RuntimeError>;
+
+    /// Gives the monitor of a virtual machine an order that moves memory.
+    ///
+    /// # Errors
+    /// When it is not running.
+    async fn monitor(&self, _: MachineId, _order: &str) -> Result<Monitor, RuntimeError> {
+        Err(RuntimeError::Unsupported("virtual machines do not run here".to_owned()))
+    }
+
+    /// Lets a virtual machine that is up go on with another launch: one that was [`AWAITING`] its guest, or one that is frozen
+    /// and has come back. With an order, its monitor gets that and the volumes; the answer is read from the result.
+    ///
+    /// # Errors
+    /// When it is not up, or cannot get its volumes or networks.
+    async fn go_on(&self, _: &Launch, _order: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
+        Err(RuntimeError::Unsupported("virtual machines do not run here".to_owned()))
+    }
 
     /// Prepares whatever is possible for a machine that is about to come to this node.
     async fn expect(&self, id: MachineId) {

@@ -63,6 +63,8 @@ pub enum Request {
     Network,
     /// The machine has its interfaces: its first run waits for this if it has networks.
     Go,
+    /// Read the launch again, mount its volumes, and end any freeze. The volumes are passed along with `ok`.
+    Reload,
     /// A socket that receives the machine's output from now on, passed along with `ok`. Its first message carries the
     /// machine's input, if that is open.
     Console,
@@ -119,6 +121,7 @@ impl fmt::Display for Request {
             Request::Socket { v6 } => write!(f, "socket {}", if *v6 { 6 } else { 4 }),
             Request::Network => f.write_str("network"),
             Request::Go => f.write_str("go"),
+            Request::Reload => f.write_str("reload"),
             Request::Console => f.write_str("console"),
         }
     }
@@ -142,6 +145,7 @@ impl FromStr for Request {
             "record" => Request::Record,
             "network" => Request::Network,
             "go" => Request::Go,
+            "reload" => Request::Reload,
             "console" => Request::Console,
             "stop" => {
                 let signal = i32::try_from(number("signal")?).unwrap_or(0);

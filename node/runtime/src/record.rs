@@ -242,13 +242,16 @@ impl LaunchRecord {
     }
 
     /// First user id on the host that belongs to the machine: that of its root.
-    ///
-    /// It is derived from the machine's id alone, so that the files of a writable layer keep their owners when it moves.
     pub fn uid_base(&self) -> u32 {
-        let hash = blake3::hash(&self.id.0);
-        let word = u32::from_le_bytes([hash.as_bytes()[0], hash.as_bytes()[1], hash.as_bytes()[2], hash.as_bytes()[3]]);
-        UID_BASE_FIRST + (word % UID_RANGES) * UIDS_PER_MACHINE
+        uid_base(self.id)
     }
+}
+
+/// It is derived from the machine's id alone, so that the files of a writable layer keep their owners when it moves.
+pub fn uid_base(id: MachineId) -> u32 {
+    let hash = blake3::hash(&id.0);
+    let word = u32::from_le_bytes([hash.as_bytes()[0], hash.as_bytes()[1], hash.as_bytes()[2], hash.as_bytes()[3]]);
+    UID_BASE_FIRST + (word % UID_RANGES) * UIDS_PER_MACHINE
 }
 
 fn host_name<'a>(options: &'a MachineOptions, machine: &'a Name) -> &'a str {

@@ -53,6 +53,13 @@ pub async fn machine(
     let before = backend.machine(&read, tenant, name).await?.item;
     let had = Machine::from(before.clone()).spec;
     let wanted = update.applied_to(&had).map_err(|error| not_understood(&error))?;
+    if wanted.kind != had.kind {
+        return Err(crate::failure::Failure::invalid(
+            "kind",
+            "another one",
+            "a machine keeps its kind: create a new one",
+        ));
+    }
     let mut changes = Changes::between(&had, &wanted);
     let after = match &update.labels {
         // Nodes of earlier versions know this command, too.

@@ -265,6 +265,24 @@ pub struct MachineSpec {
     /// Its entry point is the program `smartnode` of the node that runs it, as for JavaScript apps.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub engine: bool,
+    /// What it is. A virtual machine needs a disk as its image, and a volume at `/`.
+    #[serde(default, skip_serializing_if = "MachineKind::is_default")]
+    pub kind: MachineKind,
+    /// A virtual machine boots by UEFI instead of a BIOS.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub uefi: bool,
+    /// A virtual machine sees all features of its host's processor. It moves live only between equal ones then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub host_cpu: bool,
+    /// A virtual machine has SATA disks and Intel cards, for systems without drivers for virtio.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_virtio: bool,
+    /// Public keys that cloud-init lets into a virtual machine.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ssh_keys: Vec<String>,
+    /// User data for cloud-init in a virtual machine, at most 32 KiB. Whoever may see the machine can read it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cloud_init: String,
 }
 
 /// A domain in the ledger's form. Text that is no domain is kept: the ledger's checks refuse it.
@@ -322,7 +340,7 @@ macro_rules! options {
 options! {
     api cap_add cap_drop devices domains entrypoint files health hosts init kv no_new_privileges on_loss read_only secrets
     shm_bytes stdin stop_signal stop_timeout_ms sysctls tmpfs tty ulimits user volumes workdir
-    hostname unset_env engine
+    hostname unset_env engine kind uefi host_cpu no_virtio ssh_keys cloud_init
 }
 
 impl MachineSpec {
@@ -338,6 +356,7 @@ impl MachineSpec {
         vec![
             ("MachineSpec.cap_add", list()),
             ("MachineSpec.cap_drop", list()),
+            ("MachineSpec.cloud_init", json!({ "maxLength": 32 << 10 })),
             ("MachineSpec.devices", list()),
             ("MachineSpec.domains", list()),
             ("MachineSpec.entrypoint", json!({ "maxItems": COMMAND_ARGS_MAX })),
@@ -347,6 +366,7 @@ impl MachineSpec {
             ("MachineSpec.kv", json!({ "pattern": "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$", "maxLength": NAME_BYTES_MAX })),
             ("MachineSpec.secrets", paths(48)),
             ("MachineSpec.shm_bytes", json!({ "minimum": 4_096, "maximum": 64_u64 << 40 })),
+            ("MachineSpec.ssh_keys", json!({ "maxItems": 32 })),
             ("MachineSpec.stop_timeout_ms", json!({ "maximum": 600_000 })),
             ("MachineSpec.sysctls", json!({ "maxProperties": 64 })),
             ("MachineSpec.tmpfs", list()),

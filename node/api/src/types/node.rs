@@ -96,6 +96,9 @@ pub struct NodeGossip {
     /// Packages of its host ask for a reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reboot_due: bool,
+    /// How it runs virtual machines, such as `KVM, QEMU 7.2, UEFI, GenuineIntel ...`; absent when it runs none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hypervisor: Option<String>,
     /// The address from which its packets come, if it is behind NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_address: Option<String>,
@@ -257,6 +260,7 @@ impl From<NodeView> for Node {
                 raft: state.raft.into(),
                 kernel: view.host.kernel,
                 reboot_due: view.host.is_reboot_due,
+                hypervisor: view.host.hypervisor.map(|it| it.to_string()),
                 public_address: view.host.hidden.map(|hidden| hidden.address.to_string()),
             }),
             admitted_ms: record.admitted_ms,

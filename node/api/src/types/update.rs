@@ -115,7 +115,15 @@ impl Changes {
             _ => Map::new(),
         };
         let changed = changed(&fields(old), &fields(new)).into_iter();
-        let (at_once, by_restart) = changed.partition(|name| AT_ONCE.contains(&name.as_str()));
+        // A guest sees its caps, or else its guarantees.
+        let cpus = |spec: &MachineSpec| spec.burst_cpu_millis.unwrap_or(spec.cpu_millis).div_ceil(1000).max(1);
+        let memory = |spec: &MachineSpec| spec.burst_memory_bytes.unwrap_or(spec.memory_bytes) >> 20;
+        let is_hardware = |name: &str| {
+            (name.ends_with("cpu_millis") && cpus(old) != cpus(new))
+                || (name.ends_with("memory_bytes") && memory(old) != memory(new))
+        };
+        let (at_once, by_restart) =
+            changed.partition(|name| AT_ONCE.contains(&name.as_str()) && (new.kind.is_default() || !is_hardware(name)));
         Changes { at_once, by_restart, new_disk: false }
     }
 }

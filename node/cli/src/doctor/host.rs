@@ -82,6 +82,16 @@ pub fn programs(missing: &[&'static str]) -> Finding {
     }
 }
 
+/// How this host runs virtual machines. A node needs none.
+pub fn hypervisor(found: Option<&fabric::model::Hypervisor>) -> Finding {
+    let words = match found {
+        None => "none run here: they need x86-64, and apt install qemu-system-x86 qemu-utils ovmf".to_owned(),
+        Some(it) if it.has_kvm => it.to_string(),
+        Some(it) => format!("{it}. They are slow: there is no KVM that starts a kernel from /boot"),
+    };
+    Finding::ok("guests", format!("virtual machines: {words}"))
+}
+
 /// The speed of syncs on the data directory's disk. None if it could not be measured.
 pub fn disk(syncs: &[Duration], data_dir: &Path) -> Option<Finding> {
     let mut sorted = syncs.to_vec();

@@ -4,14 +4,15 @@ use std::path::PathBuf;
 
 use axum::http::Method;
 use clap::Args;
-use fabric::model::DEFAULT_NETWORK;
+use fabric::model::{DEFAULT_NETWORK, VOLUME_BYTES};
 use smartnode_api::client::segment;
 use smartnode_api::failure::Class;
-use smartnode_api::types::{Answer, Attachment, CreateMachine, Desired, Machine, MachineSpec, OnLoss, Restart};
+use smartnode_api::types::{Answer, Attachment, CreateMachine, Desired, Machine, MachineSpec, Node, OnLoss, Restart};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units::{self, Ports};
 
+use super::guest::{self, GuestFlags};
 use crate::disk::on_loss;
 use crate::environment::{self, variable};
 use crate::image::{self, PullPolicy};
@@ -101,6 +102,9 @@ pub struct MachineFlags {
     /// Who the program is, what it finds, how its health is checked.
     #[command(flatten)]
     pub inside: InsideArgs,
+    /// Whether it is a virtual machine, and which.
+    #[command(flatten)]
+    pub guest: GuestFlags,
 }
 
 /// The networks from the flags. Without any, a machine joins the tenant's default network, as with docker.
@@ -129,11 +133,23 @@ pub async fn spec(
 ) -> Result<Option<MachineSpec>> {
     let networks = networks(args.networks)?;
     let env = environment::gathered(&args.env_files, args.environment)?;
-    let Some(image) = image::ensured(session, image, args.pull).await? else { return Ok(None) };
+    let defaults = args.guest.spec()?;
+    let found = match args.guest.is_vm() {
+        true => guest::disk(session, image).await?.map(|(image, least)| (image, Some(least))),
+        false => image::ensured(session, image, args.pull).await?.map(|image| (image, None)),
+    };
+    let Some((image, least)) = found else { return Ok(None) };
     let secrets = secret::of_spec(session, &args.inside.secrets).await?;
-    let disk = args.disk.volume(session, name).await?;
-    let defaults = MachineSpec::with_image(image);
+    if least > Some(VOLUME_BYTES) && args.inside.volumes.contains(&format!("{name}-disk-#:/")) {
+        let error =
+            CliError::new(Exit::Usage, "this image needs more than the 10 GiB that each machine of a service gets");
+        return Err(error.hint("create the volumes big-1, big-2 and so on, and name them: -v 'big-#:/'"));
+    }
+    let least = least.filter(|_| !args.inside.volumes.iter().any(|volume| volume.ends_with(":/")));
+    let size = least.map(|least| guest::volume_bytes(args.disk.size, least)).transpose()?.or(args.disk.size);
+    let disk = args.disk.volume(session, name, size).await?;
     let spec = MachineSpec {
+        image,
         command,
         env,
         cpu_millis: args.cpu.unwrap_or(defaults.cpu_millis),
@@ -186,6 +202,14 @@ pub async fn create(
     };
     if let Some(why) = made.waiting.as_ref().filter(|_| made.placement.is_none()) {
         session.say(&format!("{} waits for a node: {why}", made.name));
+    }
+    if let Some(placement) = made.placement.as_ref().filter(|_| !made.spec.kind.is_default()) {
+        // Tenants are not told of nodes. The machine's log says it, too.
+        let node = session.client.get::<Answer<Node>>(&format!("/v1/nodes/{}", segment(&placement.node))).await.ok();
+        if node.and_then(|node| node.item.gossip?.hypervisor).is_some_and(|it| !it.starts_with("KVM")) {
+            session
+                .say(&format!("{} has no KVM: the processor of {} is emulated, and slow", placement.node, made.name));
+        }
     }
     output::one(session.global.output, &made, &made.name, || format!("{}\n", made.name))
 }

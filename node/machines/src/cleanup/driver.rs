@@ -124,7 +124,7 @@ async fn needed_images(cluster: &Cluster, hosting: &Hosting) -> Option<BTreeSet<
     let observed = hosting.runtime.list().await.ok()?;
     let mut needed: BTreeSet<Digest> =
         observed.into_iter().flat_map(|machine| [machine.image, machine.engine]).flatten().collect();
-    needed.extend(hosting.engine.digest());
+    needed.extend(hosting.engine.digests());
     needed.extend(cluster.ledger.read(named_by));
     Some(needed)
 }

@@ -251,6 +251,7 @@ pub async fn rehearse(
     });
     let mut checks: Vec<MoveCheck> =
         candidate.iter().flat_map(|node| preflight::checks(&spec, node, image_bytes)).map(told).collect();
+    checks.extend(record.spec.options.is_vm().then(|| told(live(cluster, record, (owner, to), along.is_empty()))));
     let (from, to) = (cluster.node_name(owner), cluster.node_name(to));
     let forecast = Forecast::beforehand(path, past);
     checks.push(told(Check {
@@ -277,6 +278,24 @@ pub async fn rehearse(
         ..of(record, from)
     };
     Ok(std::iter::once(first).chain(others).collect())
+}
+
+/// Whether a virtual machine would move while it runs. It moves in any case, so this check passes.
+fn live(cluster: &Cluster, record: &MachineRecord, (from, to): (NodeId, NodeId), is_alone: bool) -> Check {
+    let supplements = cluster.gossip.supplements();
+    let bar = match [from, to].map(|node| supplements.host(node).and_then(|host| host.hypervisor.as_ref())) {
+        _ if record.desired != Desired::Running => Some("it does not run".to_owned()),
+        _ if !is_alone => Some("other machines share its volumes".to_owned()),
+        [Some(from), Some(to)] => super::live::bar(&record.spec.options, from, to),
+        _ => Some("a node does not tell of its QEMU".to_owned()),
+    };
+    let words = match bar {
+        None => {
+            format!("it moves while it runs, with {} of memory", fabric::human::bytes(record.spec.guest_memory_bytes()))
+        }
+        Some(bar) => format!("it is shut down and boots there, which adds to its outage: {bar}"),
+    };
+    Check { name: "live", passed: true, words }
 }
 
 /// The size of an image; only known while a tenant has a name for it.

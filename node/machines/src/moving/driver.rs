@@ -33,6 +33,7 @@ use super::{Verdict, destination, repeated, verdict};
 use crate::context::{Context, Starting, started};
 use crate::operations::Progress;
 use crate::reconcile::{self, Phase, held::HeldGuard};
+use crate::volumes::travel;
 
 /// Pause between two searches for reservations that no move uses.
 const RESERVATIONS_LOOK: Duration = Duration::from_secs(2);
@@ -319,7 +320,7 @@ async fn move_from_here(
         return Err(Refusal::new(codes::MOVING, format!("the move of {} was begun by the same request", record.name)));
     }
     let party = Party::new(machines, id);
-    let mut open = Undecided { context: context.clone(), markers: party.markers.clone(), held, switching: false };
+    let open = Undecided { context: context.clone(), markers: party.markers.clone(), held, switching: false };
     let brought = async {
         if context.cluster.reached(begun.index).await && !together::is_as_held(&context.cluster, &party.markers) {
             let words = format!("a machine that shares volumes with {} has come to this node just now", record.name);
@@ -338,6 +339,22 @@ async fn move_from_here(
             return Err(failure);
         }
     };
+    switch(context, &party, (open, stopped), key, progress).await
+}
+
+/// Proposes SWITCH for machines whose data is across, and waits for the end of their move.
+async fn switch(
+    context: &Arc<Context>,
+    party: &Party,
+    (mut open, stopped): (Undecided, Stopped),
+    key: Option<IdempotencyKey>,
+    progress: &Progress,
+) -> Result<(), Refusal> {
+    let (Some(record), Some(MarkerV1 { id, epoch, .. })) = (party.machines.first(), party.markers.first().copied())
+    else {
+        return Err(Refusal::internal("no machine is to move"));
+    };
+    let volumes = travel::homed(context, record);
     progress.phase("switch", 900);
     open.switching = true;
     let switch = Command::MoveSwitch { machine: record.id, id, from_epoch: epoch };
@@ -352,17 +369,31 @@ async fn move_from_here(
             settle(context, &party.markers).await
         }
     };
-    match open.decided(decided) {
-        Some(Verdict::Switched) => {
-            progress.phase("start", 950);
-            let moved = party.machines.iter().zip(&party.markers);
-            try_join_all(moved.map(|(record, marker)| wait_running(&context.cluster, record, marker.epoch))).await?;
-            tell_outage(&context.cluster, &party, &stopped, progress).await;
-            Ok(())
+    if stopped.is_live && matches!(decided, Some((Verdict::Switched, _))) {
+        // The machine stays held, so that its guest can go on here if it comes back.
+        let ran = arrived(context, party, &stopped, progress).await;
+        if ran.is_ok() {
+            travel::pass_on(context, &volumes).await;
+            // If this fails, the reconciler does it.
+            let _ = context.hosting.runtime.stop(record.id, Duration::ZERO).await;
         }
+        open.decided(decided);
+        return ran;
+    }
+    match open.decided(decided) {
+        Some(Verdict::Switched) => arrived(context, party, &stopped, progress).await,
         Some(_) => Err(Refusal::new(ABORTED, GIVEN_UP)),
         None => Err(unknown_end(&record.name)),
     }
+}
+
+/// Waits until machines that were switched over run at their destination.
+async fn arrived(context: &Context, party: &Party, stopped: &Stopped, progress: &Progress) -> Result<(), Refusal> {
+    progress.phase("start", 950);
+    let moved = party.machines.iter().zip(&party.markers);
+    try_join_all(moved.map(|(record, marker)| wait_running(&context.cluster, record, marker.epoch))).await?;
+    tell_outage(&context.cluster, party, stopped, progress).await;
+    Ok(())
 }
 
 /// Checks that the disks here are those of the machines, and confirms machines that may have written to their volumes.

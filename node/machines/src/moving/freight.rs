@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use fabric::human::with_causes;
 use fabric::ids::{MachineId, NodeId};
-use fabric::model::{MachineState, PastMove};
+use fabric::model::{MachineRecord, MachineState, PastMove};
 use fabric::rpc::{CallError, Refusal};
 use fabric::transport::Class;
 use futures_util::future::try_join_all;
@@ -25,8 +25,10 @@ use smartnode_member::cluster::{Cluster, until};
 use smartnode_runtime::{Runtime, RuntimeError};
 use smartnode_storage::transfer::limits::READY_MAX;
 use smartnode_storage::transfer::{self, Outgoing, Report};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::live::{self, Guest, Sent};
 use super::marker::MarkerV1;
 use super::outage::{Forecast, Next};
 use super::together::Party;
@@ -48,6 +50,10 @@ const LULL_ROUNDS: usize = 8;
 /// Progress at the beginning of each phase, in thousandths.
 const SYNC: u32 = 50;
 const STOP: u32 = 700;
+/// The share of a guest's memory in that.
+const MEMORY: u128 = 200;
+/// How long a guest may stand for the rest of its memory. After that the move is given up, and the guest goes on.
+const STANDING_MAX: Duration = Duration::from_secs(3);
 
 /// Machines that were stopped, with all of their data at their destination.
 #[derive(Debug, Clone)]
@@ -58,6 +64,8 @@ pub(super) struct Stopped {
     pub sync: Duration,
     /// Those that ran until then.
     pub ran: Vec<MachineId>,
+    /// The machine is a guest that is frozen here, and has not been shut down.
+    pub is_live: bool,
 }
 
 /// Parameters of the transfer.
@@ -143,9 +151,10 @@ impl Freight {
         }
     }
 
-    /// Sends the rest once the machine is down; gives the number of all bytes sent.
-    async fn finish(self) -> Result<u64, Refusal> {
-        let finished = try_join_all(self.parts.into_iter().map(|part| part.finish())).await.map_err(broken)?;
+    /// Sends the rest once the machine is down or paused; gives the number of all bytes sent.
+    async fn finish(self, is_paused: bool) -> Result<u64, Refusal> {
+        let finish = |part: Box<dyn Outgoing>| if is_paused { part.finish_paused() } else { part.finish() };
+        let finished = try_join_all(self.parts.into_iter().map(finish)).await.map_err(broken)?;
         Ok(finished.iter().map(|part| part.sent_bytes).sum())
     }
 }
@@ -187,14 +196,29 @@ pub(super) async fn bring(
         freight.shorten(&record.spec.options.history.moves, journey.max_outage, progress).await?;
         let noted = party.markers.iter().try_for_each(|marker| context.notes.out.add(*marker));
         noted.map_err(|error| Refusal::internal(format!("the move could not be noted on disk: {error}")))?;
-        freight.await_lull().await
+        // Machines that share volumes stop together.
+        let guest =
+            if party.machines.len() == 1 { Guest::open(context, record, lead, journey.to).await? } else { None };
+        freight.await_lull().await.map(|()| guest)
     };
     // A large disk may take hours, so the move can be cancelled meanwhile.
-    tokio::select! {
+    let guest = tokio::select! {
         biased;
         () = progress.cancelled.cancelled() => return Err(called_off()),
         () = aborted(&context.cluster, lead, journey.begun) => return Err(called_off()),
         ready = ready => ready?,
+    };
+    if let Some(mut guest) = guest {
+        let stopped = tokio::select! {
+            biased;
+            () = aborted(&context.cluster, lead, journey.begun) => return Err(called_off()),
+            stopped = carry(&mut guest, freight, record, progress) => stopped?,
+        };
+        if !live::is_to_go_on(context, record.id).await {
+            return Err(called_off().hint("it was to be stopped or restarted meanwhile: move it afterwards"));
+        }
+        context.hosting.runtime.freeze(record.id).await?;
+        return Ok(stopped);
     }
     let runtime = &*context.hosting.runtime;
     let mut ran = Vec::new();
@@ -211,10 +235,51 @@ pub(super) async fn bring(
     let sent_bytes = tokio::select! {
         biased;
         () = aborted(&context.cluster, lead, journey.begun) => return Err(called_off()),
-        finished = freight.finish() => finished?,
+        finished = freight.finish(false) => finished?,
     };
     tracing::info!(machine = %record.name, machines = party.machines.len(), bytes = sent_bytes, "the data is across");
-    Ok(Stopped { since, sync: down.elapsed(), ran })
+    Ok(Stopped { since, sync: down.elapsed(), ran, is_live: false })
+}
+
+/// Sends a guest's memory, and rounds of its volumes meanwhile. The last one begins when the guest stands.
+async fn carry(
+    guest: &mut Guest,
+    mut freight: Freight,
+    record: &MachineRecord,
+    progress: &Progress,
+) -> Result<Stopped, Refusal> {
+    let whole = record.spec.guest_memory_bytes().max(1);
+    let (sent, mut told) = watch::channel(Sent::Left(whole));
+    let mut watching = told.clone();
+    // Where the kernel does not report writes, each round reads whole volumes.
+    let limit = STANDING_MAX + 2 * freight.again().await?;
+    let volumes = async {
+        let mut next = Instant::now() + PAUSE;
+        loop {
+            let now = *told.borrow_and_update();
+            let left = match now {
+                Sent::Paused(since) => break freight.finish(true).await.map(|_| since),
+                Sent::Left(left) => left.min(whole),
+            };
+            progress.phase("memory", STOP + (u128::from(whole - left) * MEMORY / u128::from(whole)) as u32);
+            if next <= Instant::now() {
+                freight.again().await?;
+                next = Instant::now() + PAUSE;
+            } else if told.changed().await.is_err() {
+                break Err(called_off());
+            }
+        }
+    };
+    let too_long = async {
+        let _ = watching.wait_for(|sent| matches!(sent, Sent::Paused(_))).await;
+        tokio::time::sleep(limit).await;
+    };
+    let (since, ()) = tokio::select! {
+        biased;
+        ended = async { tokio::try_join!(biased; volumes, guest.send(&sent)) } => ended?,
+        () = too_long => return Err(Refusal::timeout("the destination", limit).hint("the guest runs on where it was")),
+    };
+    Ok(Stopped { since, sync: since.elapsed(), ran: vec![record.id], is_live: true })
 }
 
 fn called_off() -> Refusal {

@@ -154,6 +154,16 @@ pub fn settled(context: &Context, machine: MachineId, epoch: u64) -> Result<(), 
     past.try_for_each(|note| forget(context, note))
 }
 
+/// The order that lets the guest of the last move to this node run.
+///
+/// # Errors
+/// When no move is noted.
+pub fn order_to_run(context: &Context, machine: MachineId) -> Result<String, Refusal> {
+    let note = context.notes.coming.load().map_err(unusable)?.into_iter().find(|note| note.machine == machine);
+    let note = note.ok_or_else(|| Refusal::new("no-move", "no move has brought its memory here"))?;
+    Ok(format!("{} {}", smartnode_vm::talk::RUN, note.id))
+}
+
 fn forget(context: &Context, note: MarkerV1) -> Result<(), Refusal> {
     context.notes.coming.remove(note).map_err(unusable)
 }

@@ -1,4 +1,4 @@
-//! Moves a machine to another node, with the strategy `cold`: the machine is down while it switches over.
+//! Moves a machine to another node. A container is down while it switches over; a virtual machine is only paused ([`live`]).
 //!
 //! | phase | what happens |
 //! |---|---|
@@ -31,12 +31,14 @@
 //! system has kept. The next start finds it in either ([`disk`]), with everything that was written to it. So the
 //! program need not wait until the layer's place is on disk.
 
+pub mod arrival;
 pub mod balancing;
 pub mod destination;
 pub mod driver;
 mod ends;
 mod freight;
 pub mod incoming;
+pub mod live;
 pub mod many;
 pub mod marker;
 pub mod outage;

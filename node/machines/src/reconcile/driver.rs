@@ -16,7 +16,9 @@ use fabric::rpc::Refusal;
 use fabric::seams::draw;
 use raft_store::command::{Actor, Command};
 use smartnode_member::cluster::{Cluster, DOUBT};
-use smartnode_runtime::{Launch, Observed, RuntimeError, SecretFiles};
+use smartnode_runtime::{AWAITING, Launch, Observed, RuntimeError, SecretFiles};
+use smartnode_vm::talk;
+use tokio::io::BufReader;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -25,6 +27,7 @@ use super::held::{Answer, HeldGuard, answer};
 use super::{Action, Facts, Local, Phase, View, backed_off, backoff, decide, limits, lost};
 use crate::cleanup::driver::moment;
 use crate::context::Context;
+use crate::guests;
 use crate::logs::ship::last_words;
 use crate::moving::incoming;
 use crate::moving::marker::MarkerV1;
@@ -545,10 +548,14 @@ async fn launch(context: &Context, record: &MachineRecord, epoch: u64) -> Result
         // It may be in other networks than in its last run.
         context.networks.knows(record.revision).await;
     }
+    if let Some(here) = waiting_guest(context, record).await? {
+        return go_on(context, record, epoch, here).await;
+    }
     let mut launch = prepare(context, record, epoch).await?;
     launch.secrets = crate::secrets::of_machine(&context.cluster, record).await?;
     // Kept until the machine has mounted them.
     let volumes = ready::attach(context, record, &mut launch.spec).await?;
+    guests::dress(context, record, &mut launch).await?;
     // Determined again, since image and volumes may have taken long.
     launch.lease_deadline = lease_deadline(context, record, epoch)?;
     let (started, ()) = tokio::join!(context.hosting.runtime.start(&launch), logs::bring(context, record));
@@ -559,6 +566,52 @@ async fn launch(context: &Context, record: &MachineRecord, epoch: u64) -> Result
             Err(unleased())
         }
         started => Ok(started?),
+    }
+}
+
+/// A guest in this node's memory that goes on instead of booting.
+async fn waiting_guest(context: &Context, record: &MachineRecord) -> Result<Option<Local>, Refusal> {
+    let Some(placement) = record.placement.filter(|_| record.spec.options.is_vm()) else { return Ok(None) };
+    let here = context.hosting.runtime.list().await?.iter().find(|machine| machine.id == record.id).map(local);
+    // A frozen one that has not left was stopped before this action.
+    Ok(here.filter(|here| super::goes_on(record, &placement, *here, true)))
+}
+
+/// Lets a guest go on that is `here`. If one that has arrived cannot, it goes back to its source, which still has
+/// it. One that has come back boots then.
+async fn go_on(context: &Context, record: &MachineRecord, epoch: u64, here: Local) -> Result<(), Refusal> {
+    let (runtime, from) = (&context.hosting.runtime, here.epoch);
+    let going = async {
+        let room = context.hosting.room.borrow().clone();
+        if from == AWAITING && room.full {
+            return Err(room.refusal(&context.cluster.name));
+        }
+        let mut used = volumes::used(&context.cluster, record).into_iter();
+        if from != AWAITING && used.any(|(mount, volume)| !mount.read_only && volume.options.outside.is_some()) {
+            return Err(Refusal::new("volume", "its guest may have written to a server's disk from the other node"));
+        }
+        let (launch, begun) = tokio::join!(launch_of(context, record, epoch), ready::begin(context, record));
+        let mut launch = begun.and(launch)?;
+        // Restarts and limits that were asked for meanwhile follow.
+        launch.requested_restarts = here.restarts;
+        launch.spec.resources = here.limits.map_or(launch.spec.resources, |limits| limits.resources);
+        let _volumes = ready::attach(context, record, &mut launch.spec).await?;
+        guests::dress(context, record, &mut launch).await?;
+        let order = (from == AWAITING).then(|| incoming::order_to_run(context, record.id)).transpose()?;
+        let Some(monitor) = runtime.go_on(&launch, order.as_deref()).await? else { return Ok(()) };
+        let ran = talk::expect(&mut BufReader::new(monitor), talk::DONE, GRACE).await;
+        ran.map_err(|error| Refusal::new("start", format!("its guest did not go on: {error}")))
+    };
+    match tokio::join!(biased; going, logs::bring(context, record)).0 {
+        Err(failure) if !is_early(&failure) && from == AWAITING => {
+            runtime.destroy(record.id).await?;
+            Err(failure)
+        }
+        Err(failure) if !is_early(&failure) => {
+            runtime.stop(record.id, Duration::ZERO).await?;
+            Err(Refusal::new(UNLEASED, failure.message))
+        }
+        ended => ended,
     }
 }
 
@@ -596,7 +649,10 @@ pub(crate) async fn launch_of(context: &Context, record: &MachineRecord, epoch: 
     let resources = limits(&record.spec, context.hosting.offered).resources;
     let mut spec = MachineSpec { resources, ..record.spec.clone() };
     spec.options.guarded = context.cluster.ledger.bounds_of(&record.tenant).is_some_and(|bounds| bounds.is_guarded);
-    context.hosting.engine.give(&*context.hosting.images, &mut spec.options).await?;
+    if spec.options.is_vm() {
+        guests::hypervisor(context, record).await?;
+    }
+    context.hosting.engine.give(&*context.hosting.images, &*context.hosting.host, &mut spec.options).await?;
     Ok(Launch {
         id: record.id,
         epoch,

@@ -14,7 +14,7 @@ use std::time::Duration;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Capacity, Desired, MachineRecord, MachineSpec, Placement, Restart};
 use smartnode_member::room::Room;
-use smartnode_runtime::Limits;
+use smartnode_runtime::{AWAITING, Limits};
 
 pub mod backoff;
 pub mod driver;
@@ -230,6 +230,14 @@ fn brought(facts: &Facts<'_>, placement: &Placement) -> bool {
     !placement.confirmed && placement.previous.is_some_and(|previous| previous.node != facts.me)
 }
 
+/// Whether a guest that is in this node's memory goes on in this placement: a live move has brought it, or it `has_left` by one
+/// and was given back before it ran there.
+pub fn goes_on(record: &MachineRecord, placement: &Placement, local: Local, has_left: bool) -> bool {
+    let is_back = has_left && local.phase == Phase::Frozen && local.epoch + 2 == placement.epoch;
+    let is_moved = !placement.fresh && !placement.confirmed && placement.previous.is_some();
+    record.spec.options.is_vm() && is_moved && (is_back || (local.epoch == AWAITING && local.limits.is_some()))
+}
+
 /// Decides about a machine that is to run here, and has a disk here.
 fn kept(facts: &Facts<'_>, record: &MachineRecord, placement: &Placement, local: Local) -> Option<Action> {
     let id = record.id;
@@ -241,6 +249,10 @@ fn kept(facts: &Facts<'_>, record: &MachineRecord, placement: &Placement, local:
     }
     if local.epoch < placement.epoch {
         return match local.runs() {
+            true if goes_on(record, placement, local, facts.moved.contains(&(id, local.epoch))) => {
+                // Even on a full disk: the guest stands until it goes on, or goes back.
+                may_try(facts, record).then_some(Action::Start { machine: id, epoch: placement.epoch, clean: false })
+            }
             true => Some(Action::Stop(id)),
             // The same for the disk that it would begin with.
             false if placement.fresh && facts.view == View::Own => None,
@@ -275,6 +287,9 @@ fn kept(facts: &Facts<'_>, record: &MachineRecord, placement: &Placement, local:
 /// The limits of a machine on a host that offers this capacity: a machine without a cap of its own may use all of it.
 pub fn limits(spec: &MachineSpec, offered: Capacity) -> Limits {
     let mut resources = spec.resources;
+    if spec.options.is_vm() {
+        resources.burst_memory_bytes = Some(spec.guest_cap_bytes());
+    }
     resources.burst_cpu_millis.get_or_insert(offered.cpu_millis.max(resources.cpu_millis));
     resources.burst_memory_bytes.get_or_insert(offered.memory_bytes.max(resources.memory_bytes));
     Limits { resources, restart: spec.restart }

@@ -444,3 +444,27 @@ fn what_has_failed_here_is_not_tried_before_its_back_off_is_over() {
     assert_eq!((first(after(1250)), first(after(1000))), (Some(Duration::from_millis(250)), None));
     assert_eq!(first(MachineRecord { placement: Some(placed(OTHER, 1)), ..after(1250) }), None, "another's to try");
 }
+
+#[test]
+fn a_guest_in_memory_goes_on_only_after_its_own_move() {
+    let vm = |placement| {
+        let mut record = record(Some(placement));
+        record.spec.options.kind = fabric::model::MachineKind::Vm;
+        record
+    };
+    let moved =
+        |epoch| Placement { confirmed: false, fresh: false, previous: previous(OTHER, epoch - 1), ..placed(ME, epoch) };
+    let (start, stop) = (|epoch| [Action::Start { machine: ID, epoch, clean: false }], [Action::Stop(ID)]);
+    let (awaiting, frozen) = (local(AWAITING, Phase::Up), local(3, Phase::Frozen));
+    assert_eq!(decided(Some(vm(moved(4))), Some(awaiting), true), start(4));
+    assert_eq!(
+        decided(Some(vm(Placement { fresh: true, ..moved(4) })), Some(awaiting), true),
+        stop,
+        "its source has died"
+    );
+    assert_eq!(decided(Some(vm(placed(OTHER, 3))), Some(awaiting), true), stop, "the move was given up");
+    assert_eq!(decided_after(3, vm(moved(5)), frozen), start(5), "it was given back");
+    assert_eq!(decided_after(3, vm(moved(7)), frozen), stop, "it has run elsewhere");
+    assert_eq!(decided(Some(vm(moved(5))), Some(frozen), true), stop, "it was frozen by its lease, and taken over");
+    assert_eq!(decided_after(3, record(Some(moved(5))), frozen), stop, "a container");
+}

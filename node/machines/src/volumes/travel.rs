@@ -52,6 +52,21 @@ pub async fn parts(context: &Arc<Context>, machines: &[MachineRecord], to: NodeI
     volumes.iter().filter_map(one).collect()
 }
 
+/// The volumes of a machine whose home is this node, with their epochs.
+pub fn homed(context: &Context, record: &MachineRecord) -> Vec<(VolumeId, u64)> {
+    let used = used(&context.cluster, record);
+    used.iter().filter_map(|(_, volume)| Some((volume.id, home_here(&context.cluster, volume)?.epoch))).collect()
+}
+
+/// Notes that volumes which a frozen guest has mounted here are copies: it has gone on elsewhere with all that they have.
+pub async fn pass_on(context: &Context, volumes: &[(VolumeId, u64)]) {
+    for (volume, epoch) in volumes {
+        if let Err(error) = context.hosting.volumes.pass_on(*volume, moment(context, *epoch)).await {
+            tracing::warn!(volume = %volume.short(), %error, "what a guest has left of a volume will be kept aside");
+        }
+    }
+}
+
 /// A volume of this node that is sent to another one, with or without a machine.
 pub fn part(context: &Arc<Context>, volume: VolumeId, epoch: u64, to: NodeId) -> Box<dyn Outgoing> {
     let context = context.clone();
@@ -141,8 +156,12 @@ impl Outgoing for Travelling {
         self.context.hosting.volumes.unsent(self.volume).await.map_err(|error| refused(error.into()))
     }
 
-    async fn finish(mut self: Box<Self>) -> Result<Prepared, SendError> {
+    async fn finish(self: Box<Self>) -> Result<Prepared, SendError> {
         self.context.hosting.volumes.rest(self.volume).await;
+        self.finish_paused().await
+    }
+
+    async fn finish_paused(mut self: Box<Self>) -> Result<Prepared, SendError> {
         while self.round().await?.is_some() {}
         // The copy leaves the rounds when this is dropped: the machine, which is down, does not wait for that.
         Ok(Prepared { digest: Digest::default(), sent_bytes: self.sent_bytes, passes: Vec::new() })

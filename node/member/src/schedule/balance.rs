@@ -43,6 +43,8 @@ pub struct Weight {
     pub service: Option<(Name, String)>,
     /// It is moved only when no other machine would do, since an outage costs it more.
     pub exclusive: bool,
+    /// It is a virtual machine, which goes only where it need not boot.
+    pub is_vm: bool,
     /// It stays where it is.
     pub fixed: bool,
 }
@@ -70,6 +72,7 @@ impl Weight {
             },
             service: spec.service().map(|service| (record.tenant.clone(), service.to_owned())),
             exclusive: spec.exclusive,
+            is_vm: spec.options.is_vm(),
             // An owner that does not answer cannot move it.
             fixed: stays || !settled || status.is_none(),
         })
@@ -217,6 +220,9 @@ impl<'a> Layout<'a> {
         let (source, destination) = (self.places.get(&machine.node)?, self.places.get(&to)?);
         let (high, low) = (source.load(), destination.load());
         if high.saturating_sub(low) <= apart || obstruction(destination.node).is_some() {
+            return None;
+        }
+        if machine.is_vm && destination.node.hypervisor != source.node.hypervisor {
             return None;
         }
         let (free, needed) = (&destination.free, &machine.guaranteed);

@@ -61,6 +61,7 @@ impl Cluster {
                     image_room: gossip.map_or(ImageRoom::Enough, |said| image_room(state, said, machine)),
                     failed: machine.spec.options.history.failed_lately(record.id),
                     has_copies: copied.contains(&record.id),
+                    hypervisor: supplements.host(record.id).and_then(|host| host.hypervisor.clone()),
                     load_millis: gossip.map_or(0, |said| said.load_millis),
                     pressure: supplements.pressure(record.id).unwrap_or_default(),
                     available_bytes: gossip.map(|said| said.memory_available_bytes).filter(|bytes| *bytes > 0),

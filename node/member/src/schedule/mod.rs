@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use fabric::human;
 use fabric::ids::{MachineId, NodeId};
 use fabric::limits::PLACE_CANDIDATES_MAX;
-use fabric::model::{Capacity, MachineSpec, Name, Pressure};
+use fabric::model::{Capacity, Hypervisor, MachineSpec, Name, Pressure};
 use thiserror::Error;
 
 pub use image::ImageRoom;
@@ -45,6 +45,8 @@ pub struct Candidate {
     pub closed: bool,
     /// Its program is older than the cluster's feature level.
     pub outdated: bool,
+    /// How it runs virtual machines, from gossip.
+    pub hypervisor: Option<Hypervisor>,
     /// It holds the image already.
     pub has_image: bool,
     /// Whether its disk has space for the image, from gossip.
@@ -183,7 +185,8 @@ pub fn plan(machine: MachineId, spec: &MachineSpec, inventory: &Inventory) -> Re
         };
     }
     let rank = |node: &Candidate| {
-        let last = (node.failed, node.image_room.is_scarce());
+        let emulates = spec.options.is_vm() && !node.hypervisor.as_ref().is_some_and(|it| it.has_kvm);
+        let last = (node.failed, emulates, node.image_room.is_scarce());
         let siblings = (node.zone_siblings, node.siblings);
         (last, siblings, std::cmp::Reverse(score(node, spec)), tie_break(machine, node.id), node.id)
     };
@@ -220,7 +223,7 @@ pub fn obstacle(node: &Candidate, spec: &MachineSpec) -> Option<String> {
         Some("it is not reachable".into())
     } else if node.closed {
         Some("it takes no new machines (cordoned, draining, absent, out of reach or for other tenants)".into())
-    } else if let Some(why) = obstruction(node) {
+    } else if let Some(why) = lack(node, spec).or_else(|| obstruction(node)) {
         Some(why)
     } else if !fits(node, spec) {
         Some(format!(
@@ -233,6 +236,11 @@ pub fn obstacle(node: &Candidate, spec: &MachineSpec) -> Option<String> {
     } else {
         None
     }
+}
+
+/// What a node lacks for a virtual machine, in the ledger's words.
+fn lack(node: &Candidate, spec: &MachineSpec) -> Option<String> {
+    spec.options.lacks(node.hypervisor.as_ref()).map(|lack| format!("{} {lack}", node.name))
 }
 
 /// An obstacle other than lack of CPU or memory, in the ledger's words.
@@ -285,8 +293,12 @@ fn explain(spec: &MachineSpec, inventory: &Inventory) -> NoPlace {
     if open.iter().all(|node| node.declared == Capacity::default()) {
         return NoPlace::Nowhere { nodes: open.iter().take(3).map(|node| node.name.to_string()).collect() };
     }
-    let obstructed: Vec<String> =
-        open.iter().filter(|node| fits(node, spec)).filter_map(|node| obstruction(node)).take(3).collect();
+    let obstructed: Vec<String> = open
+        .iter()
+        .filter(|node| fits(node, spec))
+        .filter_map(|node| lack(node, spec).or_else(|| obstruction(node)))
+        .take(3)
+        .collect();
     if !obstructed.is_empty() {
         return NoPlace::Obstructed { why: obstructed };
     }

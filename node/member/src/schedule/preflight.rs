@@ -9,7 +9,7 @@ use super::{Candidate, ImageRoom, fits, image::too_large};
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
-    /// Its name: `pinned`, `node`, `version`, `disk`, `room`, `image`; stable.
+    /// Its name: `pinned`, `node`, `version`, `disk`, `room`, `image`, `qemu`; stable.
     pub name: &'static str,
     /// Whether it passed.
     pub passed: bool,
@@ -35,7 +35,7 @@ pub fn checks(spec: &MachineSpec, node: &Candidate, image_bytes: Option<u64>) ->
         }
         (false, None) => format!("{name} fetches its image first, while the machine runs"),
     };
-    vec![
+    let mut checks = vec![
         check(
             "pinned",
             spec.pinned.is_none_or(|pinned| pinned == node.id),
@@ -68,7 +68,18 @@ pub fn checks(spec: &MachineSpec, node: &Candidate, image_bytes: Option<u64>) ->
             ImageRoom::Lacking { needed } => check("image", false, image, too_large(name, needed)),
             ImageRoom::Enough | ImageRoom::Scarce => check("image", true, image, String::new()),
         },
-    ]
+    ];
+    checks.extend(spec.options.is_vm().then(|| hypervisor(spec, node)));
+    checks
+}
+
+fn hypervisor(spec: &MachineSpec, node: &Candidate) -> Check {
+    let (lack, name) = (spec.options.lacks(node.hypervisor.as_ref()), &node.name);
+    let words = match (lack, &node.hypervisor) {
+        (None, Some(it)) => format!("{name} runs virtual machines by {}", it.means()),
+        (lack, _) => format!("{name} {}", lack.unwrap_or_default()),
+    };
+    Check { name: "qemu", passed: lack.is_none(), words }
 }
 
 /// The failed checks in one sentence; none when all have passed.

@@ -207,3 +207,20 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_virtual_machine_goes_to_kvm_first_and_never_to_a_host_without_qemu() {
+    let mut spec = MachineSpec::new("debian".parse().unwrap());
+    spec.options.kind = fabric::model::MachineKind::Vm;
+    let host = |number, has_kvm: Option<bool>| {
+        let hypervisor = has_kvm.map(|has_kvm| Hypervisor { has_kvm, ..Hypervisor::default() });
+        (NodeId([number; 32]), Candidate { hypervisor, has_image: number == 2, ..crate::fixtures::candidate(number) })
+    };
+    let (machine, all) =
+        (MachineId([1; 16]), Inventory::from([host(1, None), host(2, Some(false)), host(3, Some(true))]));
+    assert_eq!(plan(machine, &spec, &all), Ok(vec![NodeId([3; 32]), NodeId([2; 32])]));
+    let why = |spec: &MachineSpec, inventory: &Inventory| plan(machine, spec, inventory).unwrap_err().to_string();
+    assert!(why(&spec, &[host(1, None)].into()).contains("apt install qemu-system-x86"));
+    spec.options.uefi = true;
+    assert!(why(&spec, &all).contains("n3 has no firmware for UEFI"));
+}

@@ -39,7 +39,11 @@ impl ContainerRuntime {
             Some(client) if self.answering.load(id, run, &namespace).await => Some(client),
             _ => None,
         };
-        let socket = reach(&namespace, port, client).map_err(refused)?;
+        let socket = match self.shared.guest(id).and_then(|(_, address)| address) {
+            Some(guest) => within(&namespace, || connected(SocketAddr::new(guest, port), None)).and_then(watched),
+            None => reach(&namespace, port, client),
+        };
+        let socket = socket.map_err(refused)?;
         let (near, far) = tokio::io::duplex(FRAME_BYTES_MAX);
         tokio::spawn(async move {
             // A client that only listens does not notice that the machine has ended, and its socket would keep the
@@ -74,7 +78,10 @@ fn reach(namespace: &OwnedFd, port: u16, client: Option<SocketAddr>) -> io::Resu
         let mut reached = attempts.filter_map(|(ip, client)| connected(SocketAddr::new(ip, port), client).ok());
         reached.next().ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))
     };
-    let socket = within(namespace, inside)?;
+    watched(within(namespace, inside)?)
+}
+
+fn watched(socket: UdpSocket) -> io::Result<tokio::net::UdpSocket> {
     socket.set_nonblocking(true)?;
     tokio::net::UdpSocket::from_std(socket)
 }

@@ -40,7 +40,11 @@ impl ContainerRuntime {
         self.process(id).await?;
         let client = client.filter(|_| !self.plain.has(id, port));
         let mut first = None;
-        for (ip, client) in attempts(&self.shared.seen(id)?.line.addresses, client) {
+        let attempts = match self.shared.guest(id) {
+            Some((_, address)) => address.map(|ip| (ip, None)).into_iter().collect(),
+            None => attempts(&self.shared.seen(id)?.line.addresses, client),
+        };
+        for (ip, client) in attempts {
             match self.dial(id, SocketAddr::new(ip, port), client).await? {
                 Ok(stream) => return Ok(Box::new(ProgramStream(stream))),
                 Err(error) => first = first.or(Some(error)),

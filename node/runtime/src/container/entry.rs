@@ -128,6 +128,20 @@ impl Shared {
         self.bump();
     }
 
+    /// The same for one that goes on with another launch.
+    pub fn reloaded(&self, launch: LaunchRecord) {
+        let deadline = launch.lease_deadline_ns.map(Duration::from_nanos);
+        self.update(launch.id, |seen| (seen.line.deadline, seen.line.frozen) = (deadline, crate::Frozen::default()));
+        self.relaunched(launch);
+    }
+
+    /// The program of a virtual machine's monitor, and the address of its guest. None for other machines.
+    pub fn guest(&self, id: MachineId) -> Option<(String, Option<std::net::IpAddr>)> {
+        let entries = self.entries();
+        let launch = entries.get(&id)?.launch.as_ref().filter(|launch| launch.spec.options.is_vm())?;
+        Some((launch.command.first()?.clone(), launch.spec.options.guest_address()))
+    }
+
     /// Drops a machine whose directory is gone.
     pub fn forget(&self, id: MachineId) {
         self.entries().remove(&id);

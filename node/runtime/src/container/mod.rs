@@ -11,6 +11,7 @@ mod datagrams;
 mod dial;
 mod entry;
 mod exec;
+mod guests;
 mod kept;
 mod logs;
 mod meters;
@@ -50,8 +51,8 @@ use super::process::Process;
 use super::record::{self, ENDED, ERRORS, LAUNCH, LaunchRecord, SOCKETS, START, UNUSED, UPPER, WORK};
 use super::session::{self, Session};
 use super::{
-    Duplex, KeptDisk, Launch, Limits, LogLine, LogQuery, Meters, Moment, Observed, Plugs, Runtime, RuntimeError,
-    SecretFiles, clients, tables,
+    AWAITING, Duplex, KeptDisk, Launch, Limits, LogLine, LogQuery, Meters, Moment, Monitor, Observed, Plugs, Runtime,
+    RuntimeError, SecretFiles, clients, tables,
 };
 
 /// The configuration of the container runtime.
@@ -113,7 +114,10 @@ impl ContainerRuntime {
     fn write_launch(&self, dir: &Path, launch: &Launch) -> Result<LaunchRecord, RuntimeError> {
         let start = |reason: &str| RuntimeError::Start { id: launch.id, reason: reason.into() };
         if launch.command().is_empty() {
-            return Err(start("neither the machine nor its image names a program: give a command"));
+            return Err(start(match launch.config.labels.contains_key(fabric::model::DISK_FORMAT_LABEL) {
+                true => "its image is the disk of a virtual machine: use --kind vm",
+                false => "neither the machine nor its image names a program: give a command",
+            }));
         }
         if launch.spec.exclusive && launch.lease_deadline.is_none() {
             return Err(start("an exclusive machine needs a lease"));
@@ -197,8 +201,15 @@ impl ContainerRuntime {
         let Some(namespace) = passed else {
             return Err(RuntimeError::Supervisor { id, reason: "it passed no network".into() });
         };
-        let plugged = self.plugs.plug(id, launch.epoch, namespace).await;
-        plugged.map_err(|reason| RuntimeError::Start { id, reason })?;
+        let failed = |reason| RuntimeError::Start { id, reason };
+        if launch.spec.options.is_vm() {
+            let namespace = namespace.try_clone().map_err(io_error("open the network of a machine"))?;
+            self.plugs.make_cards(namespace, &launch.spec.options.cards, record::uid_base(id)).await.map_err(failed)?;
+        }
+        match launch.spec.options.is_vm() && launch.epoch == AWAITING {
+            true => self.plugs.expect(id, namespace).await.map_err(failed)?,
+            false => self.plugs.plug(id, launch.epoch, namespace).await.map_err(failed)?,
+        }
         self.ask(id, Request::Go, "go", CONTROL_TIMEOUT).await.map(drop)
     }
 
@@ -312,6 +323,14 @@ impl Runtime for ContainerRuntime {
         Ok(())
     }
 
+    async fn monitor(&self, id: MachineId, order: &str) -> Result<Monitor, RuntimeError> {
+        self.open_monitor(id, order).await
+    }
+
+    async fn go_on(&self, launch: &Launch, order: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
+        self.reload(launch, order).await
+    }
+
     async fn expect(&self, id: MachineId) {
         self.nursery.warm(&self.exe, &self.shared.dir(id));
     }
@@ -408,8 +427,8 @@ impl Runtime for ContainerRuntime {
             Err(RuntimeError::NotFound(_)) => return Ok(()),
             Err(error) => return Err(error),
         }
-        if record::is_unused(&self.shared.dir(id)) {
-            // Otherwise each failed start would leave another disk in quarantine, without any data.
+        if record::is_unused(&self.shared.dir(id)) || self.shared.guest(id).is_some() {
+            // Otherwise each failed start would leave another disk in quarantine, without any data. Guests have theirs in volumes.
             return self.destroy(id).await;
         }
         self.shared.let_root_go(id);
@@ -547,7 +566,7 @@ impl Runtime for ContainerRuntime {
     ) -> Result<Box<dyn Duplex>, RuntimeError> {
         self.shared.adopt().await?;
         // A machine that an earlier version has started is not prepared for this.
-        let is_prepared = self.shared.seen(id)?.line.shows_clients;
+        let is_prepared = self.shared.seen(id)?.line.shows_clients && self.shared.guest(id).is_none();
         let client = client.filter(|_| is_prepared).and_then(clients::shown);
         match kind {
             PortKind::Tcp | PortKind::Proxy => self.reach(id, port, client).await,
@@ -556,7 +575,9 @@ impl Runtime for ContainerRuntime {
     }
 
     async fn is_in_use(&self, id: MachineId) -> Option<bool> {
-        connections::are_open(self.shared.seen(id).ok()?.line.pid?).ok()
+        // The connections of a guest are in its own kernel.
+        let pid = self.shared.seen(id).ok()?.line.pid.filter(|_| self.shared.guest(id).is_none())?;
+        connections::are_open(pid).ok()
     }
 
     async fn network(&self, id: MachineId) -> Option<OwnedFd> {

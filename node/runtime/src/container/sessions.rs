@@ -11,7 +11,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{ContainerRuntime, exec, io_error};
+use super::{ContainerRuntime, exec, guests, io_error};
 use crate::limits::{CONTROL_TIMEOUT, OUTPUT_BYTES};
 use crate::line::Request;
 use crate::session::{self, Seat, Session, Terminal};
@@ -29,7 +29,9 @@ impl ContainerRuntime {
         request: &session::Request,
     ) -> Result<Session, RuntimeError> {
         let dir = self.shared.dir(id);
-        match request {
+        self.shared.adopt().await?;
+        let of_guest = self.shared.guest(id).map(|(monitor, _)| guests::session(id, monitor, request)).transpose()?;
+        match of_guest.as_ref().unwrap_or(request) {
             session::Request::Program(program) => {
                 let process = self.process(id).await?;
                 let opened = match program.terminal {
@@ -43,7 +45,6 @@ impl ContainerRuntime {
                 opened.map_err(io_error("start a program in a machine"))
             }
             session::Request::Files(files) => {
-                self.shared.adopt().await?;
                 let process = match self.shared.seen(id)?.up {
                     true => Some(self.process(id).await.map_err(|error| match error {
                         RuntimeError::State { id, state, .. } => {

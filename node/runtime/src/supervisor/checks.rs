@@ -185,10 +185,11 @@ fn look(
         dup2_stderr(says)?;
         Ok(())
     };
+    let guest = launch.spec.options.guest_address();
     let found = prepare().and_then(|()| match probe {
         Probe::Program(command) => inside::beside(machine, launch, command),
-        Probe::Tcp(port) => enter().and_then(|()| net::dial(*port, patience)).map(|_| 0),
-        Probe::Http(port, path) => enter().and_then(|()| net::ask(*port, path, patience)).map(|()| 0),
+        Probe::Tcp(port) => enter().and_then(|()| net::dial((guest, *port), patience)).map(|_| 0),
+        Probe::Http(port, path) => enter().and_then(|()| net::ask((guest, *port), path, patience)).map(|()| 0),
     });
     found.unwrap_or_else(|error| {
         let _ = writeln!(io::stderr(), "{error}");

@@ -33,7 +33,8 @@ const OF_THE_MACHINE: i32 = libc::CLONE_NEWUSER | libc::CLONE_NEWNET;
 /// daemon runs. A network namespace belongs to the user namespace in which it was made, so both are kept.
 #[derive(Debug)]
 pub struct KeptNamespaces {
-    user: OwnedFd,
+    /// The users.
+    pub user: OwnedFd,
     /// The network.
     pub network: OwnedFd,
 }

@@ -42,11 +42,14 @@ pub fn prepare(namespace: BorrowedFd<'_>, own: BorrowedFd<'_>) -> (Vec<IpAddr>, 
     (found, prepared)
 }
 
-/// Connects to a port of the calling process's network, at whichever address its program listens.
+/// Connects to a port of the calling process's network, at whichever address its program listens, or to that of a guest.
 ///
 /// # Errors
 /// Of the last address that was tried.
-pub fn dial(port: u16, patience: Duration) -> io::Result<TcpStream> {
+pub fn dial((guest, port): (Option<IpAddr>, u16), patience: Duration) -> io::Result<TcpStream> {
+    if let Some(guest) = guest {
+        return TcpStream::connect_timeout(&SocketAddr::new(guest, port), patience);
+    }
     let near = [IpAddr::from(Ipv4Addr::LOCALHOST), IpAddr::from(Ipv6Addr::LOCALHOST)];
     let mut last: io::Result<TcpStream> = Err(io::ErrorKind::ConnectionRefused.into());
     for ip in near.into_iter().chain(addresses()) {
@@ -62,7 +65,7 @@ pub fn dial(port: u16, patience: Duration) -> io::Result<TcpStream> {
 ///
 /// # Errors
 /// When there is no answer, or one whose status is not 200 to 399.
-pub fn ask(port: u16, path: &str, patience: Duration) -> io::Result<()> {
+pub fn ask(port: (Option<IpAddr>, u16), path: &str, patience: Duration) -> io::Result<()> {
     let mut stream = dial(port, patience)?;
     stream.set_read_timeout(Some(patience))?;
     stream.set_write_timeout(Some(patience))?;

@@ -2,6 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "the supervisor works in the machine's own directory")]
 
 mod health;
+mod reload;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -597,6 +598,10 @@ impl Supervisor {
             Request::Socket { v6 } => self.give_socket(at, v6),
             Request::Network => self.give_network(at),
             Request::Console => self.give_console(at),
+            Request::Reload => {
+                let volumes = self.reload();
+                self.give(at, volumes);
+            }
             Request::Go => {
                 self.let_go();
                 self.connections[at].say("ok");

@@ -116,6 +116,14 @@ pub trait Images: Send + Sync + Debug {
     async fn pack_given(&self, _given: Vec<Given>, _with_program: bool) -> Result<Packed, Refusal> {
         Err(self.unable())
     }
+    /// Packs this program with further programs and files of this host.
+    ///
+    /// # Errors
+    /// When one of them cannot be read, or the disk refuses.
+    async fn pack_program(&self, _with: Vec<PathBuf>) -> Result<Packed, Refusal> {
+        Err(self.unable())
+    }
+
     /// Pulls an image from its registry for a tenant; parts that are here are not fetched again.
     ///
     /// # Errors
@@ -438,6 +446,10 @@ fn not_taken(error: &TakeError) -> Refusal {
             _ => told("unreachable", "can this node's host reach the registry? Plain HTTP is used only with http://"),
         },
         TakeError::Platform { .. } => told("invalid", "name one of them: --platform linux/arm64"),
+        TakeError::Disk(_) => told(
+            "invalid",
+            "disks are qcow2, raw, VMDK, VHDX, VHD, VDI, OVA or ISO; qemu-img convert makes one file of several",
+        ),
         TakeError::Choice(_) => told("invalid", "name the image as the archive does"),
         TakeError::Store(_) | TakeError::Layer(LayerReadError::Store(_)) => {
             told("image", "has the node's disk room? smartnode node list")
@@ -480,6 +492,12 @@ impl Images for ImageStore {
     async fn pack_given(&self, given: Vec<Given>, with_program: bool) -> Result<Packed, Refusal> {
         let own = if with_program { own_program()? } else { Pack::default() };
         self.packed(Pack { given, ..own }).await
+    }
+
+    async fn pack_program(&self, with: Vec<PathBuf>) -> Result<Packed, Refusal> {
+        let mut own = own_program()?;
+        own.paths.extend(with);
+        self.packed(own).await
     }
 
     async fn pull(&self, whose: &Name, ask: Pull, tell: Tell) -> Result<ImageDetails, Refusal> {

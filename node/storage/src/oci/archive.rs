@@ -1,4 +1,5 @@
-//! Imports an image from an archive: an OCI layout or the output of `docker save`, compressed or not.
+//! Imports an image from an archive: an OCI layout or the output of `docker save`, compressed or not. A disk is
+//! recognised here, too.
 //!
 //! An archive lists the purpose of its parts at its end or nowhere. So each part is read as it arrives: layers into chunks,
 //! as for registries, and documents into memory. Parts that turn out to be unneeded are removed by the next collection.
@@ -10,6 +11,7 @@ use fabric::ids::Digest;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 
+use super::disk;
 use super::feed::{Feed, feed};
 use super::layer::{self, LayerReadError, ReadLayer, plain};
 use super::limits::*;
@@ -78,7 +80,22 @@ pub async fn import(
 
 fn read(store: &Store, from: Feed, ask: &Import) -> Result<(Digest, Image), TakeError> {
     let (outside, inside) = (Budget::default(), Budget::default());
-    let (mut whole, _) = unpack(from, &outside)?;
+    let (mut rest, _) = unpack(from, &outside)?;
+    let mut head = vec![0; disk::HEAD_BYTES];
+    let length = fill(&mut rest, &mut head)?;
+    head.truncate(length);
+    let mut whole = Read::chain(&head[..], rest);
+    if let Some(format) = disk::format(&head)? {
+        return disk::import(store, format, whole);
+    }
+    if disk::is_appliance(&head) {
+        let image = disk::of_appliance(store, &mut whole)?;
+        io::copy(&mut whole, &mut io::sink())?;
+        return Ok(image);
+    }
+    if head.get(..BLOCK_BYTES).is_some_and(|first| !is_archive(first)) {
+        return Err(TakeError::Disk("it is damaged, or neither an archive of images nor a disk that boots".to_owned()));
+    }
     let (mut archive, mut session) = (Archive::default(), store.session());
     let mut members = Members::new(&mut whole);
     while let Some(member) = members.advance()? {

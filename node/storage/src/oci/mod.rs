@@ -4,6 +4,7 @@
 //! neither layers nor whiteouts.
 
 pub mod archive;
+pub mod disk;
 pub mod document;
 pub mod export;
 pub mod feed;

@@ -35,6 +35,9 @@ pub enum TakeError {
     /// Its documents do not describe an image.
     #[error("{0}")]
     Document(String),
+    /// It is no disk that a virtual machine could boot.
+    #[error("{0}")]
+    Disk(String),
     /// There is no image for the requested platform.
     #[error("there is no image for {wanted}, only for {}", .there.join(", "))]
     Platform {

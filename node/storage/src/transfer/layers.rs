@@ -95,6 +95,14 @@ pub trait Outgoing: Send {
     /// # Errors
     /// As [`Outgoing::sync`].
     async fn finish(self: Box<Self>) -> Result<Prepared, SendError>;
+
+    /// The same for a machine that is up and writes nothing.
+    ///
+    /// # Errors
+    /// As [`Outgoing::sync`].
+    async fn finish_paused(self: Box<Self>) -> Result<Prepared, SendError> {
+        self.finish().await
+    }
 }
 
 #[async_trait]

@@ -515,6 +515,14 @@ impl Volumes for HostVolumes {
         }
     }
 
+    async fn pass_on(&self, volume: VolumeId, stamp: Stamp) -> Result<(), VolumeError> {
+        let passed = self.with(volume, move |place, _| match place.note()?.epoch == stamp.epoch {
+            true => Ok(place.set_note(VolumeNote { epoch: stamp.epoch, stamp: Some(stamp) })?),
+            false => Ok(()),
+        });
+        passed.await.map(drop)
+    }
+
     async fn leave(&self, volume: VolumeId, node: NodeId) {
         let pipe = self.known(volume).live.clone().lock_owned().await.leave(node);
         if let Some(mut pipe) = pipe {

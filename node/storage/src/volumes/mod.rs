@@ -272,6 +272,15 @@ pub trait Volumes: Send + Sync {
         let _ = volume;
     }
 
+    /// Notes that a volume is a copy of this moment, though it is mounted: its machine is frozen for good, and goes on elsewhere
+    /// with all that it has written. Unmounting will change some blocks, so it must be a moment that no other node has.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    async fn pass_on(&self, _: VolumeId, _: Stamp) -> Result<(), VolumeError> {
+        Ok(())
+    }
+
     /// Removes a copy from further rounds. It keeps its content.
     async fn leave(&self, volume: VolumeId, node: NodeId);
 

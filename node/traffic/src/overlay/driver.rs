@@ -12,7 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::ids::{MachineId, NodeId};
 use fabric::limits::NODES_MAX;
-use fabric::model::{DEFAULT_NETWORK, GATEWAY_PORT, Subnet, Vni};
+use fabric::model::{Card, DEFAULT_NETWORK, GATEWAY_PORT, Subnet, Vni};
 use fabric::transport::data::PathState;
 use netvirt::plane::{Bridge, Plane};
 use netvirt::switch::{Port, Service, Way};
@@ -383,6 +383,9 @@ impl Plugs for Overlay {
         if unasked && self.0.switches.lack().is_some() {
             return Ok(());
         }
+        let has_moved = record.is_some_and(|record| {
+            record.spec.options.is_vm() && record.placement.is_some_and(|it| !it.fresh && it.previous.is_some())
+        });
         let open = self.0.open.lock().await;
         for (number, interface) in record.iter().flat_map(|record| &record.interfaces).enumerate() {
             let opened = open.get(&interface.vni);
@@ -393,9 +396,28 @@ impl Plugs for Overlay {
                 return Err(self.not_ready(&name, interface.vni));
             };
             let namespace = namespace.try_clone().map_err(|error| error.to_string())?;
-            opened.switch.attach(&port, namespace, &format!("eth{number}"), number == 0).await?;
+            let name = format!("eth{number}");
+            let welcomed = async { if has_moved { opened.switch.welcome(&port).await } else { Ok(()) } };
+            tokio::try_join!(biased; opened.switch.attach(&port, namespace, &name, number == 0), welcomed)?;
         }
         Ok(())
+    }
+
+    async fn expect(&self, machine: MachineId, namespace: OwnedFd) -> Result<(), String> {
+        let view = self.0.view.borrow().clone();
+        let open = self.0.open.lock().await;
+        let record = view.machines.iter().find(|record| record.id == machine);
+        for (number, interface) in record.iter().flat_map(|record| &record.interfaces).enumerate() {
+            let Some(opened) = open.get(&interface.vni) else { continue };
+            let port = Port { machine, mac: interface.mac(machine), addresses: interface.addresses.clone() };
+            let namespace = namespace.try_clone().map_err(|error| error.to_string())?;
+            opened.switch.expect(&port, namespace, &format!("eth{number}")).await?;
+        }
+        Ok(())
+    }
+
+    async fn make_cards(&self, namespace: OwnedFd, cards: &[Card], owner: u32) -> Result<(), String> {
+        self.0.switches.make_cards(namespace, cards, owner).await
     }
 }
 

@@ -118,6 +118,10 @@ impl Switches for HostSwitches {
         switch::lack()
     }
 
+    async fn make_cards(&self, namespace: OwnedFd, cards: &[fabric::model::Card], owner: u32) -> Result<(), String> {
+        netvirt::switch::make_cards(&Netns::from(namespace), cards, owner).await.map_err(|error| with_causes(&error))
+    }
+
     async fn keep_from(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), String> {
         // Held while the rules change, so that no network gets outdated ones.
         let mut known = self.ways.nodes.lock().await;
@@ -150,6 +154,14 @@ impl Switch for HostSwitch {
     async fn attach(&self, port: &Port, namespace: OwnedFd, interface: &str, is_default: bool) -> Result<(), String> {
         let namespace = Netns::from(namespace);
         self.switch.attach(port, &namespace, interface, is_default).await.map_err(|error| with_causes(&error))
+    }
+
+    async fn expect(&self, port: &Port, namespace: OwnedFd, interface: &str) -> Result<(), String> {
+        self.switch.expect(port, &Netns::from(namespace), interface).await.map_err(|error| with_causes(&error))
+    }
+
+    async fn welcome(&self, port: &Port) -> Result<(), String> {
+        self.switch.welcome(port).await.map_err(|error| with_causes(&error))
     }
 
     async fn detach(&self, machine: MachineId) -> Result<(), String> {

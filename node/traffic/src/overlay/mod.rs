@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use fabric::ids::MachineId;
-use fabric::model::{Subnet, Vni};
+use fabric::model::{Card, Subnet, Vni};
 use netvirt::directory::Network;
 use netvirt::names::Names;
 use netvirt::plane::{Bridge, Plane};
@@ -48,6 +48,14 @@ pub trait Switches: Send + Sync {
         None
     }
 
+    /// Makes the cards of a virtual machine in its namespace. A simulated guest has none.
+    ///
+    /// # Errors
+    /// In the user's words.
+    async fn make_cards(&self, _namespace: OwnedFd, _cards: &[Card], _owner: u32) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Keeps machines from these addresses of nodes, whatever way they have to the outside.
     ///
     /// # Errors
@@ -63,6 +71,22 @@ pub trait Switch: Bridge {
     /// # Errors
     /// In the user's words; another try does the rest.
     async fn attach(&self, port: &Port, namespace: OwnedFd, interface: &str, is_default: bool) -> Result<(), String>;
+
+    /// Does the slow part of [`Switch::attach`] ahead, for a machine that is still on another node.
+    ///
+    /// # Errors
+    /// In the user's words; attaching does the rest.
+    async fn expect(&self, _port: &Port, _namespace: OwnedFd, _interface: &str) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Lets the open connections of a machine pass that comes from another node while it runs.
+    ///
+    /// # Errors
+    /// In the user's words.
+    async fn welcome(&self, _port: &Port) -> Result<(), String> {
+        Ok(())
+    }
 
     /// Unplugs a machine, if it is plugged in.
     ///

@@ -3,16 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::ids::{MachineId, NodeId};
+pub use fabric::model::MTU;
 use fabric::model::{Labels, Mac, MachineRecord, SERVICE_LABEL, Vni};
 use netvirt::directory::{Distant, Endpoint, Network, Routes, Tenant};
 use netvirt::names::{Known, Names, TASKS};
 use netvirt::switch::{Guarded, Port, Service, ServiceMachine, Tagged, Way};
 use raft_store::feed::{Mine, Neighbour, NetworkView, Served};
 use smartnode_settings::ALIASES_LABEL;
-
-/// Bytes of a packet in a network whose MTU is left to the nodes: with the headers of the tunnel it fits the paths of 1,500
-/// bytes that are usual, so that a frame is a datagram.
-pub const MTU: u16 = 1_400;
 
 /// The names that a machine shares with others, in lower case.
 pub fn shared_names(labels: &Labels) -> impl Iterator<Item = String> {
@@ -221,7 +218,14 @@ pub fn wanted(view: &Mine, me: NodeId) -> BTreeMap<Vni, NetworkPlan> {
     let owned = |machine: &&MachineRecord| machine.placement.is_some_and(|placement| placement.node == me);
     let here: BTreeMap<_, _> = view.machines.iter().filter(owned).map(|machine| (machine.id, machine)).collect();
     let all = view.networks.iter().map(|network| (network.network.vni, NetworkPlan::of(network, me, &here)));
-    let mut all: BTreeMap<Vni, NetworkPlan> = all.filter(|(_, wanted)| !wanted.guarded.is_empty()).collect();
+    // A virtual machine stands while it is plugged in at its destination, so its networks are opened before.
+    let is_coming = |it: &&MachineRecord| {
+        it.spec.options.is_vm() && it.placement.and_then(|placement| placement.moving).is_some_and(|to| to.to == me)
+    };
+    let coming: BTreeSet<Vni> =
+        view.machines.iter().filter(is_coming).flat_map(|it| &it.interfaces).map(|it| it.vni).collect();
+    let mut all: BTreeMap<Vni, NetworkPlan> =
+        all.filter(|(vni, wanted)| !wanted.guarded.is_empty() || coming.contains(vni)).collect();
     for bounds in view.bounds.values() {
         let mut own: Vec<_> = all.values_mut().filter(|plan| plan.names.tenant == bounds.tenant.as_str()).collect();
         let traffic_bytes = bounds.traffic_bytes.and_then(|bytes| bytes.checked_div(own.len() as u64));

@@ -4,6 +4,36 @@ use fabric::model;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+/// What a machine is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum MachineKind {
+    /// Programs on the kernel of their host.
+    #[default]
+    Container,
+    /// A virtual machine, with a kernel of its own.
+    Vm,
+}
+
+impl MachineKind {
+    /// Whether it is the default.
+    pub fn is_default(&self) -> bool {
+        *self == MachineKind::default()
+    }
+}
+
+impl From<MachineKind> for model::MachineKind {
+    fn from(kind: MachineKind) -> Self {
+        if kind == MachineKind::Vm { Self::Vm } else { Self::Container }
+    }
+}
+
+impl From<model::MachineKind> for MachineKind {
+    fn from(kind: model::MachineKind) -> Self {
+        if kind == model::MachineKind::Vm { Self::Vm } else { Self::Container }
+    }
+}
+
 /// Which process is pid 1 of a machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]

@@ -20,6 +20,7 @@ fn weight(number: u8, on: u8, gib: u64) -> Weight {
         guaranteed: Capacity { cpu_millis: 100, memory_bytes: gib * GIB, disk_bytes: 0 },
         service: None,
         exclusive: false,
+        is_vm: false,
         fixed: false,
     }
 }

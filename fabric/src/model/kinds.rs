@@ -1,0 +1,159 @@
+//! What the spec of a virtual machine may say, and what it means. Pure.
+
+use std::net::IpAddr;
+
+use super::check::rule::{Invalid, at_most, invalid, texts};
+use super::guest::{Card, Hypervisor, MachineKind};
+use super::{MachineOptions, MachineSpec};
+use crate::human;
+
+/// Memory that QEMU may use beyond the guest's: some 40 MiB with KVM, 150 MiB for emulation, and buffers for a move.
+const OVERHEAD_BYTES: u64 = 320 << 20;
+const MEMORY_BYTES_MIN: u64 = 128 << 20;
+const CPUS_MAX: u32 = 255;
+const DISKS_MAX: usize = 12;
+/// The SATA controller has six ports, and one is for a CD.
+const SATA_DISKS_MAX: usize = 5;
+const SSH_KEYS_MAX: usize = 32;
+const SEED_BYTES_MAX: usize = 32 << 10;
+
+impl MachineOptions {
+    /// Whether they are those of a virtual machine.
+    pub fn is_vm(&self) -> bool {
+        self.kind == MachineKind::Vm
+    }
+
+    /// What a host lacks to run the machine, in words that follow its name.
+    pub fn lacks(&self, hypervisor: Option<&Hypervisor>) -> Option<&'static str> {
+        match hypervisor {
+            _ if !self.is_vm() => None,
+            None => Some("runs no virtual machines (it needs x86-64, and apt install qemu-system-x86 qemu-utils)"),
+            Some(it) if self.uefi && !it.has_uefi => Some("has no firmware for UEFI (apt install ovmf)"),
+            Some(it) if self.host_cpu && !it.has_kvm => Some("has no KVM, which --host-cpu needs"),
+            Some(_) => None,
+        }
+    }
+
+    /// The address at which its node reaches a virtual machine that it has started.
+    pub fn guest_address(&self) -> Option<IpAddr> {
+        self.cards.iter().find_map(Card::v4).map(|address| address.ip)
+    }
+}
+
+impl MachineSpec {
+    /// The memory that a guest sees: its cap or else its guarantee, in whole MiB.
+    pub fn guest_memory_bytes(&self) -> u64 {
+        self.resources.burst_memory_bytes.unwrap_or(self.resources.memory_bytes) >> 20 << 20
+    }
+
+    /// The most memory that a guest may use together with its QEMU.
+    pub fn guest_cap_bytes(&self) -> u64 {
+        self.guest_memory_bytes().saturating_add(OVERHEAD_BYTES)
+    }
+
+    /// The processors that a guest sees: its cap or else its guarantee, rounded up.
+    pub fn guest_cpus(&self) -> u32 {
+        self.resources.burst_cpu_millis.unwrap_or(self.resources.cpu_millis).div_ceil(1000).clamp(1, CPUS_MAX)
+    }
+}
+
+/// Checks that a spec has only fields of its kind.
+pub(crate) fn check_kind(spec: &MachineSpec) -> Result<(), Invalid> {
+    let it = &spec.options;
+    let first = |fields: &[(&'static str, bool)]| fields.iter().find(|(_, is_set)| *is_set).map(|(name, _)| *name);
+    if !it.cards.is_empty() {
+        return Err(invalid("cards", it.cards.len(), "the node fills them in"));
+    }
+    if !it.is_vm() {
+        let seed = [("ssh_keys", !it.ssh_keys.is_empty()), ("cloud_init", !it.cloud_init.is_empty())];
+        let field =
+            first(&[("uefi", it.uefi), ("host_cpu", it.host_cpu), ("no_virtio", it.no_virtio)]).or(first(&seed));
+        return field.map_or(Ok(()), |field| Err(invalid(field, "given", "only virtual machines have it (--kind vm)")));
+    }
+    let of_programs = first(&[
+        ("command", !spec.command.is_empty()),
+        ("env", !spec.env.is_empty() || !it.unset_env.is_empty()),
+        ("entrypoint", it.entrypoint.is_some() || it.engine),
+        ("workdir", !it.workdir.is_empty()),
+        ("user", !it.user.is_empty()),
+        ("init", !it.init.is_default()),
+        ("stop_signal", !it.stop_signal.is_empty()),
+        ("shm_bytes", it.shm_bytes.is_some()),
+        ("ulimits", !it.ulimits.is_empty()),
+        ("sysctls", !it.sysctls.is_empty()),
+        ("hosts", !it.hosts.is_empty()),
+        ("read_only", it.read_only),
+        ("tmpfs", !it.tmpfs.is_empty()),
+        ("cap_add", !it.cap_add.is_empty()),
+        ("cap_drop", !it.cap_drop.is_empty()),
+        ("devices", !it.devices.is_empty()),
+        ("files", !it.files.is_empty()),
+        ("secrets", !it.secrets.is_empty()),
+        ("kv", !it.kv.is_empty()),
+        ("api", it.api),
+    ]);
+    if let Some(field) = of_programs {
+        return Err(invalid(field, "given", "only containers have it: a virtual machine is set up by cloud-init"));
+    }
+    check_hardware(spec)?;
+    texts("ssh_keys", &it.ssh_keys, SSH_KEYS_MAX, SEED_BYTES_MAX)?;
+    if it.ssh_keys.iter().any(|key| !key.contains(' ') || key.contains(char::is_control) || key.starts_with('-')) {
+        return Err(invalid("ssh_keys", "other text", "public keys, each as a line of authorized_keys"));
+    }
+    at_most("cloud_init", it.cloud_init.len(), SEED_BYTES_MAX, "bytes")
+}
+
+fn check_hardware(spec: &MachineSpec) -> Result<(), Invalid> {
+    let it = &spec.options;
+    if spec.guest_memory_bytes() < MEMORY_BYTES_MIN {
+        let rule = "at least 128 MiB for a virtual machine";
+        return Err(invalid("memory_bytes", human::bytes(spec.guest_memory_bytes()), rule));
+    }
+    if it.disk().is_none() {
+        return Err(invalid("volumes", it.volumes.join(", "), "a virtual machine needs one as its disk: NAME:/"));
+    }
+    if spec.networks.is_empty() && (spec.ports().next().is_some() || !it.domains.is_empty()) {
+        return Err(invalid("networks", "none", "a virtual machine needs a network to be reached"));
+    }
+    at_most("volumes", it.volumes.len(), if it.no_virtio { SATA_DISKS_MAX } else { DISKS_MAX }, "disks")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn vm() -> MachineSpec {
+        let mut spec = MachineSpec::new("debian".parse().unwrap());
+        (spec.options.kind, spec.options.volumes) = (MachineKind::Vm, vec!["disk:/".into()]);
+        spec.resources.memory_bytes = 1 << 30;
+        spec
+    }
+
+    #[test]
+    fn each_kind_refuses_the_fields_of_the_other() {
+        type Breaker = fn(&mut MachineSpec);
+        let cases: [(&str, Breaker); 7] = [
+            ("command", |spec| spec.command = vec!["sh".into()]),
+            ("devices", |spec| spec.options.devices = vec!["/dev/kvm".into()]),
+            ("memory_bytes", |spec| spec.resources.memory_bytes = 64 << 20),
+            ("volumes", |spec| spec.options.volumes.clear()),
+            ("ssh_keys", |spec| spec.options.ssh_keys = vec!["-----BEGIN OPENSSH PRIVATE KEY-----".into()]),
+            ("cloud_init", |spec| spec.options.cloud_init = "#".repeat(40_000)),
+            ("uefi", |spec| (spec.options.kind, spec.options.uefi) = (MachineKind::Container, true)),
+        ];
+        assert_eq!((check_kind(&vm()), vm().options.needs_level()), (Ok(()), 4));
+        for (field, break_it) in cases {
+            let mut broken = vm();
+            break_it(&mut broken);
+            assert_eq!(check_kind(&broken).unwrap_err().field, field);
+        }
+    }
+
+    #[test]
+    fn a_guest_sees_its_caps() {
+        let mut spec = vm();
+        assert_eq!((spec.guest_cpus(), spec.guest_memory_bytes()), (1, 1 << 30));
+        (spec.resources.burst_cpu_millis, spec.resources.burst_memory_bytes) = (Some(2_500), Some((2 << 30) + 7));
+        assert_eq!((spec.guest_cpus(), spec.guest_memory_bytes()), (3, 2 << 30));
+    }
+}

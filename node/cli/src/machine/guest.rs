@@ -1,0 +1,175 @@
+//! The flags of virtual machines, and their images.
+#![expect(clippy::disallowed_methods, reason = "reads files of the user, which no seam covers")]
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, ValueEnum};
+use fabric::human;
+use fabric::model::{DISK_BYTES_LABEL, DISK_FORMAT_LABEL, Name};
+use smartnode_api::client::segment;
+use smartnode_api::types::{Answer, InspectedImage, MachineKind, MachineSpec};
+use smartnode_settings::config::text;
+use smartnode_settings::error::{CliError, Exit, Result};
+
+use crate::files::cannot;
+use crate::image;
+use crate::session::Session;
+
+/// Guaranteed memory of a virtual machine that names none.
+pub const MEMORY_BYTES: u64 = 1 << 30;
+/// Bytes of a file of keys or user data that are read. The node's bound is lower.
+const TEXT_BYTES_MAX: u64 = 256 << 10;
+
+/// What a machine is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Kind {
+    Container,
+    Vm,
+}
+
+/// What a virtual machine is given.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Options of virtual machines")]
+pub struct GuestFlags {
+    /// With vm, it has a kernel of its own, 1GiB of memory unless told, and a disk as its image, which may be a file of this host:
+    /// qcow2, raw, VMDK, VHDX, OVA, or an ISO to install from
+    #[arg(long, value_name = "KIND", value_enum, default_value = "container")]
+    kind: Kind,
+    /// Let cloud-init give the guest's user the public keys in this file (repeatable)
+    #[arg(long = "ssh-key", value_name = "FILE", value_parser = text::path())]
+    ssh_keys: Vec<PathBuf>,
+    /// User data for cloud-init
+    #[arg(long, value_name = "FILE", value_parser = text::path())]
+    cloud_init: Option<PathBuf>,
+    /// Boot by UEFI instead of a BIOS
+    #[arg(long)]
+    uefi: bool,
+    /// Show the guest all features of its host's processor; it moves live only between equal ones then
+    #[arg(long)]
+    host_cpu: bool,
+    /// SATA disks and Intel cards, for systems without drivers for virtio, such as Windows
+    #[arg(long)]
+    no_virtio: bool,
+}
+
+/// The text of a file, as the guest's programs expect it: UTF-8 without a mark, with bare line ends.
+fn text_of(path: &Path) -> Result<String> {
+    use std::io::Read;
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(TEXT_BYTES_MAX).read_to_end(&mut bytes));
+    read.map_err(|error| cannot("read", path, &error))?;
+    let wide = |rest: &[u8], word: fn([u8; 2]) -> u16| {
+        String::from_utf16(&rest.as_chunks().0.iter().copied().map(word).collect::<Vec<_>>()).ok()
+    };
+    let text = match &bytes[..] {
+        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
+    };
+    let text = text.filter(|text| !text.contains('\0'));
+    let text = text.ok_or_else(|| CliError::new(Exit::Usage, format!("{} is no text in UTF-8", path.display())))?;
+    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+fn keys_in(path: &Path) -> Result<Vec<String>> {
+    let text = text_of(path)?;
+    if text.contains("PRIVATE KEY") || text.starts_with("PuTTY-User-Key") {
+        let words = format!("{} is a private key, which must stay on this host", path.display());
+        return Err(CliError::new(Exit::Usage, words).hint("name the file that ends in .pub"));
+    }
+    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+    Ok(lines.map(|line| line.replace('\t', " ")).collect())
+}
+
+/// The name of the image in a file: `Debian_12.qcow2` is `debian-12`.
+fn name_of(file: &Path) -> String {
+    let stem = file.file_stem().unwrap_or_default().to_string_lossy().to_lowercase();
+    let words: Vec<&str> = stem.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
+    let name: String = words.join("-").chars().take(fabric::limits::NAME_BYTES_MAX).collect();
+    name.trim_end_matches('-').parse::<Name>().map_or_else(|_| "disk".to_owned(), |name| name.to_string())
+}
+
+impl GuestFlags {
+    /// Whether they ask for a virtual machine.
+    pub fn is_vm(&self) -> bool {
+        self.kind == Kind::Vm
+    }
+
+    /// A spec with these flags, and all else at its default.
+    pub fn spec(&self) -> Result<MachineSpec> {
+        let keys: Vec<Vec<String>> = self.ssh_keys.iter().map(|path| keys_in(path)).collect::<Result<_>>()?;
+        let usual = MachineSpec::with_image("");
+        Ok(MachineSpec {
+            kind: if self.is_vm() { MachineKind::Vm } else { MachineKind::Container },
+            memory_bytes: if self.is_vm() { MEMORY_BYTES } else { usual.memory_bytes },
+            uefi: self.uefi,
+            host_cpu: self.host_cpu,
+            no_virtio: self.no_virtio,
+            ssh_keys: keys.concat(),
+            cloud_init: self.cloud_init.as_deref().map(text_of).transpose()?.unwrap_or_default(),
+            ..usual
+        })
+    }
+}
+
+/// The name of a disk's image, which is imported if `text` is a file, and the least size of a volume for it. None if a dry run
+/// would have imported it.
+pub async fn disk(session: &mut Session, text: &str) -> Result<Option<(String, u64)>> {
+    let name = if Path::new(text).is_file() {
+        if session.global.dry_run {
+            session.say(&format!("dry run: {text} would be imported first, and the rest is not checked"));
+            return Ok(None);
+        }
+        // The idempotency key belongs to the request that creates the machine.
+        let key = session.client.idempotency_key.take();
+        let imported = image::import(session, text, vec![("name", name_of(Path::new(text)))]).await;
+        session.client.idempotency_key = key;
+        imported?.name
+    } else {
+        let missing = || {
+            CliError::new(Exit::NotFound, format!("{text} is neither a file nor an image")).hint("smartnode image list")
+        };
+        image::find(session, text).await?.ok_or_else(missing)?.name
+    };
+    let path = session.tenant_path(&format!("images/{}", segment(&name)));
+    let labels = session.client.get::<Answer<InspectedImage>>(&path).await?.item.config.labels;
+    if !labels.contains_key(DISK_FORMAT_LABEL) {
+        let words = format!("{text} is no disk: a virtual machine needs qcow2, raw, VMDK, VHDX, OVA or ISO");
+        return Err(CliError::new(Exit::Usage, words));
+    }
+    let bytes: u64 = labels.get(DISK_BYTES_LABEL).and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
+    // A volume's file system takes some of it.
+    Ok(Some((name, bytes.saturating_add(bytes / 16).saturating_add(32 << 20))))
+}
+
+/// The size of the volume for a disk that needs `least`.
+pub fn volume_bytes(asked: Option<u64>, least: u64) -> Result<u64> {
+    match asked {
+        Some(bytes) if bytes < least => {
+            let words =
+                format!("--disk {} is too small: this image needs {}", human::bytes(bytes), human::bytes(least));
+            Err(CliError::new(Exit::Usage, words))
+        }
+        _ => Ok(asked.unwrap_or(least.max(fabric::model::VOLUME_BYTES))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_read_as_people_save_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("Debian_12 (ü).pub");
+        let text = "# anna\r\nssh-ed25519\tAAAA anna\r\n\r\n";
+        let wide: Vec<u8> = "\u{feff}".encode_utf16().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.into(), format!("\u{feff}{text}").into_bytes(), wide] {
+            std::fs::write(&path, bytes).unwrap();
+            assert_eq!(keys_in(&path).unwrap(), ["ssh-ed25519 AAAA anna"]);
+        }
+        std::fs::write(&path, "-----BEGIN OPENSSH PRIVATE KEY-----\n").unwrap();
+        assert!(keys_in(&path).is_err());
+        assert_eq!([name_of(&path), name_of(Path::new("ü.raw"))], ["debian-12", "disk"]);
+    }
+}

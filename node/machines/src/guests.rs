@@ -1,0 +1,146 @@
+//! Turns the launch of a virtual machine into that of a container whose program is the monitor around QEMU.
+
+use std::task::Poll;
+use std::time::Duration;
+
+use fabric::model::{
+    Card, CardAddress, DISK_BYTES_LABEL, DISK_FORMAT_LABEL, GUEST_ROLE, Hypervisor, INTERNAL_DOMAIN, ImageConfig, MTU,
+    MachineRecord, MachineSpec, Probe, VolumeMount,
+};
+use fabric::rpc::Refusal;
+use raft_store::state::State;
+use smartnode_runtime::Launch;
+use smartnode_vm::plan::{self, Disk, Hardware, Plan};
+
+use crate::context::Context;
+
+/// How long a guest may take to shut down, unless its spec says.
+const SHUTDOWN_MS: u64 = 60_000;
+/// Failures of a health check do not count for so long after a start, unless its spec says: a guest has to boot.
+const BOOT_MS: u64 = 300_000;
+/// Pause between two looks whether the host has been probed.
+const LOOK: Duration = Duration::from_millis(50);
+/// The longest serial number of a disk.
+const SERIAL_BYTES: usize = 20;
+
+/// How this host runs a machine.
+///
+/// # Errors
+/// When it cannot.
+pub async fn hypervisor(context: &Context, record: &MachineRecord) -> Result<Hypervisor, Refusal> {
+    loop {
+        if let Poll::Ready(found) = context.hosting.host.hypervisor() {
+            return match record.spec.options.lacks(found.as_ref()) {
+                Some(lack) => Err(Refusal::new("unsupported", format!("{} {lack}", context.cluster.name))),
+                None => Ok(found.unwrap_or_default()),
+            };
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+/// Its volumes in the order of its disks.
+fn disks(spec: &MachineSpec) -> Vec<VolumeMount> {
+    let mut mounts: Vec<VolumeMount> = spec.options.mounts().collect();
+    mounts.sort_by_key(|mount| !mount.is_disk());
+    mounts
+}
+
+fn cards(state: &State, record: &MachineRecord) -> Option<Vec<Card>> {
+    let cards = record.interfaces.iter().enumerate().map(|(number, interface)| {
+        let network = state.networks.get(&interface.vni)?;
+        let addresses = interface.addresses.iter().zip(&network.subnets).map(|(ip, subnet)| CardAddress {
+            ip: *ip,
+            prefix: subnet.prefix(),
+            gateway: subnet.gateway().filter(|_| number == 0),
+        });
+        Some(Card { mac: interface.mac(record.id).0, mtu: network.mtu.unwrap_or(MTU), addresses: addresses.collect() })
+    });
+    cards.collect()
+}
+
+/// The plan of a virtual machine on this node.
+///
+/// # Errors
+/// When this host cannot run it, or its image is no disk.
+pub async fn plan(context: &Context, record: &MachineRecord, launch: &Launch) -> Result<Plan, Refusal> {
+    let (spec, options, labels) = (&record.spec, &record.spec.options, &launch.config.labels);
+    // Any further file could be a library that the monitor loads, with devices that tenants do not get.
+    let is_bare = context.hosting.images.inspect(record.image).await?.entries <= 2;
+    let Some(format) = labels.get(DISK_FORMAT_LABEL).filter(|_| is_bare) else {
+        let words =
+            format!("its image {} is no disk: a virtual machine needs qcow2, raw, VMDK, OVA or ISO", spec.image);
+        return Err(Refusal::new("image", words));
+    };
+    let disk = |mount: VolumeMount| {
+        let name = mount.path.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or("root");
+        let serial = name.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '-').take(SERIAL_BYTES).collect();
+        Disk { serial, read_only: mount.read_only }
+    };
+    let cards = context.cluster.ledger.read(|state| cards(state, record));
+    let hardware = Hardware {
+        memory_bytes: spec.guest_memory_bytes(),
+        cpus: spec.guest_cpus(),
+        kvm: hypervisor(context, record).await?.has_kvm,
+        host_cpu: options.host_cpu,
+        uefi: options.uefi,
+        virtio: !options.no_virtio,
+        cd: format == "iso",
+        disks: disks(spec).into_iter().map(disk).collect(),
+        cards: cards.ok_or_else(|| Refusal::new("not-ready", "this node does not know of its networks yet"))?,
+    };
+    Ok(Plan {
+        id: record.id.to_string(),
+        name: if options.hostname.is_empty() { record.name.to_string() } else { options.hostname.clone() },
+        domain: format!("{}.{INTERNAL_DOMAIN}", record.tenant),
+        resolvers: launch.resolvers.clone(),
+        ssh_keys: options.ssh_keys.clone(),
+        cloud_init: options.cloud_init.clone(),
+        image: (format.clone(), labels.get(DISK_BYTES_LABEL).and_then(|bytes| bytes.parse().ok()).unwrap_or(0)),
+        hardware,
+        arrival: None,
+    })
+}
+
+/// Makes the launch one of the monitor with this plan. It has this node's program as its entry point already.
+pub fn monitor(launch: &mut Launch, record: &MachineRecord, plan: &Plan) {
+    let texts = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+    let (spec, order) = (&mut launch.spec, disks(&record.spec));
+    // An image has no say in how the monitor runs.
+    launch.config = ImageConfig::default();
+    spec.command = texts(&[GUEST_ROLE, "monitor"]);
+    let options = &mut spec.options;
+    let numbered = order.iter().enumerate().filter_map(|(number, disk)| {
+        let mount = options.mounts().find(|mount| mount.path == disk.path)?;
+        Some(VolumeMount { path: format!("{}/{number}", plan::VOLUMES), ..mount }.to_string())
+    });
+    options.volumes = numbered.collect();
+    options.files = [(plan::PLACE.to_owned(), serde_json::json!(plan).to_string())].into();
+    (options.cloud_init, options.ssh_keys) = Default::default();
+    options.cards.clone_from(&plan.hardware.cards);
+    let devices = [("/dev/net/tun", !options.cards.is_empty()), ("/dev/kvm", plan.hardware.kvm)];
+    options.devices = devices.iter().filter(|(_, is_needed)| *is_needed).map(|(path, _)| (*path).to_owned()).collect();
+    (options.cap_drop, options.tmpfs) = (texts(&["ALL"]), texts(&["/run:size=4m"]));
+    (options.tty, options.read_only, options.no_new_privileges) = (true, true, true);
+    options.stop_timeout_ms.get_or_insert(SHUTDOWN_MS);
+    if let Ok(Some(probe)) = options.health.probe() {
+        if let (Probe::Program(argv), Some([program])) = (probe, options.entrypoint.as_deref()) {
+            options.health.test = [texts(&["CMD", program, GUEST_ROLE, "exec", "none", "--"]), argv].concat();
+        }
+        if options.health.start_period_ms == 0 {
+            options.health.start_period_ms = BOOT_MS;
+        }
+    }
+}
+
+/// Makes a launch that of a monitor, if the machine is a virtual one.
+///
+/// # Errors
+/// As [`plan`].
+pub async fn dress(context: &Context, record: &MachineRecord, launch: &mut Launch) -> Result<(), Refusal> {
+    if record.spec.options.is_vm() {
+        let plan = plan(context, record, launch).await?;
+        monitor(launch, record, &plan);
+    }
+    Ok(())
+}

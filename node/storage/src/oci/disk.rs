@@ -1,0 +1,177 @@
+//! Imports the disk of a virtual machine: an image with one file, and labels that describe it. The format is told by the
+//! content. The file is kept as it is: QEMU converts it inside the machine, where it can reach nothing else.
+
+use std::io::{Cursor, Read};
+
+use fabric::human;
+use fabric::ids::Digest;
+use fabric::limits::CHUNK_BYTES;
+use fabric::model::{DISK_BYTES_LABEL, DISK_FILE, DISK_FORMAT_LABEL};
+use serde_json::json;
+
+use super::members::{Kind, Members};
+use super::packed::fill;
+use super::take::TakeError;
+use crate::images::config::with_layers;
+use crate::images::image::Image;
+use crate::images::limits::CONTENT_BYTES_MAX;
+use crate::images::{Session, Store};
+use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1};
+
+/// Bytes by which a disk is recognised.
+pub const HEAD_BYTES: usize = 64 << 10;
+/// The largest disk: that of the largest volume, less its file system.
+const DISK_BYTES_MAX: u64 = 14 << 40;
+/// Where ISO 9660 describes its volume.
+const VOLUME: usize = 32_768;
+
+/// A disk's format as QEMU names it, and its size as far as its beginning says that.
+pub type Format = (&'static str, Option<u64>);
+
+fn refuse<T>(words: impl Into<String>) -> Result<T, TakeError> {
+    Err(TakeError::Disk(words.into()))
+}
+
+/// The format of a disk with this beginning; none if it is no disk.
+///
+/// # Errors
+/// For a disk that no machine could boot.
+pub fn format(head: &[u8]) -> Result<Option<Format>, TakeError> {
+    let eight = |at: usize| head.get(at..).and_then(<[u8]>::first_chunk::<8>).copied().unwrap_or_default();
+    let (big, little) = (|at| u64::from_be_bytes(eight(at)), |at| u64::from_le_bytes(eight(at)));
+    let has = |at: usize, bytes: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(bytes));
+    let names = |word: &[u8]| head.windows(word.len()).any(|there| there == word);
+    let part = "it is only a part of a disk, and names another file";
+    let found = match () {
+        () if has(0, b"QFI\xfb") => match head.get(7) {
+            Some(2 | 3) if big(8) != 0 || (head[7] == 3 && big(72) & 4 != 0) => return refuse(part),
+            Some(2 | 3) if big(32) >> 32 != 0 => return refuse("the disk is encrypted"),
+            Some(2 | 3) => ("qcow2", Some(big(24))),
+            _ => return refuse("this version of qcow is not known"),
+        },
+        () if has(0, b"# Disk DescriptorFile") => return refuse(part),
+        () if has(0, b"KDMV") && names(b"parentFileNameHint") => return refuse(part),
+        () if has(0, b"KDMV") => ("vmdk", Some(little(12).saturating_mul(512))),
+        () if has(0, b"vhdxfile") => ("vhdx", Some(0)),
+        () if has(0, b"conectix") => ("vpc", Some(big(48))),
+        () if has(0x40, b"\x7f\x10\xda\xbe") => ("vdi", Some(little(0x170))),
+        () if has(257, b"ustar") => return Ok(None),
+        () if has(VOLUME + 1, b"CD001") => {
+            let label = String::from_utf8_lossy(head.get(VOLUME + 40..VOLUME + 72).unwrap_or_default()).to_lowercase();
+            match ["arm64", "aarch64", "ppc64", "s390x", "riscv64"].iter().find(|other| label.contains(*other)) {
+                Some(other) => return refuse(format!("it is a CD for {other}, and virtual machines are x86-64")),
+                None => ("iso", Some(0)),
+            }
+        }
+        () if has(510, b"\x55\xaa") => ("raw", None),
+        () => return Ok(None),
+    };
+    match found.1.filter(|bytes| *bytes > DISK_BYTES_MAX) {
+        Some(bytes) => refuse(format!("it is a disk of {}, and 14 TiB are the most", human::bytes(bytes))),
+        None => Ok(Some(found)),
+    }
+}
+
+/// Whether this begins an OVA: a tar archive whose first file describes a virtual machine.
+pub fn is_appliance(head: &[u8]) -> bool {
+    let first = Members::new(head).advance().ok().flatten();
+    first.is_some_and(|member| member.path.to_ascii_lowercase().ends_with(b".ovf"))
+}
+
+/// Imports the disk of an OVA.
+///
+/// # Errors
+/// When it has none, or several.
+pub fn of_appliance(store: &Store, from: impl Read) -> Result<(Digest, Image), TakeError> {
+    let (mut members, mut session, mut found) = (Members::new(from), store.session(), None);
+    while let Some(member) = members.advance()? {
+        let mut head = vec![0; HEAD_BYTES];
+        let length = fill(&mut members, &mut head)?;
+        head.truncate(length);
+        match format(&head)?.filter(|(name, _)| member.kind == Kind::File && *name != "iso") {
+            Some(_) if found.is_some() => {
+                return refuse("the appliance has several disks: unpack it with tar, and name one");
+            }
+            Some(format) => found = Some((format, content(&mut session, Cursor::new(head).chain(&mut members))?)),
+            None => {}
+        }
+    }
+    let Some((format, content)) = found else { return refuse("the appliance has no disk") };
+    keep(session, format, content)
+}
+
+/// Imports a disk.
+///
+/// # Errors
+/// When it is too large or cannot be read, or the store refuses.
+pub fn import(store: &Store, format: Format, from: impl Read) -> Result<(Digest, Image), TakeError> {
+    let mut session = store.session();
+    let content = content(&mut session, from)?;
+    keep(session, format, content)
+}
+
+fn content(session: &mut Session, mut from: impl Read) -> Result<(u64, Vec<Digest>), TakeError> {
+    let (mut size, mut blocks, mut chunk) = (0, Vec::new(), vec![0; CHUNK_BYTES]);
+    loop {
+        let length = fill(&mut from, &mut chunk)?;
+        if length == 0 {
+            return Ok((size, blocks));
+        }
+        size += length as u64;
+        if size > CONTENT_BYTES_MAX {
+            return refuse(format!("its file has more than {}", human::bytes(CONTENT_BYTES_MAX)));
+        }
+        blocks.push(session.put(&chunk[..length])?);
+    }
+}
+
+fn keep(session: Session, format: Format, (size, blocks): (u64, Vec<Digest>)) -> Result<(Digest, Image), TakeError> {
+    let entry = |path: &str, kind, mode| LayerEntryV1 {
+        path: path.into(),
+        kind,
+        mode,
+        uid: 0,
+        gid: 0,
+        mtime_s: 0,
+        mtime_ns: 0,
+        xattrs: Vec::new(),
+    };
+    let entries = vec![entry("", LayerKindV1::Dir, 0o755), entry(DISK_FILE, LayerKindV1::File { size, blocks }, 0o444)];
+    let labels = json!({ DISK_FORMAT_LABEL: format.0, DISK_BYTES_LABEL: format.1.unwrap_or(size).to_string() });
+    let config = with_layers(json!({ "architecture": "amd64", "os": "linux", "config": { "Labels": labels } }), &[]);
+    Ok(session.keep_tree(&Layer { entries }, config.to_string().as_bytes(), None)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn head(parts: &[(usize, &[u8])]) -> Vec<u8> {
+        let mut head = vec![0; HEAD_BYTES];
+        parts.iter().for_each(|(at, bytes)| head[*at..at + bytes.len()].copy_from_slice(bytes));
+        head
+    }
+
+    #[test]
+    fn a_disk_is_told_by_its_beginning_however_short() {
+        let (qcow2, cd) = ((0, &b"QFI\xfb\0\0\0\x03"[..]), (VOLUME + 1, &b"CD001"[..]));
+        for (parts, expected) in [
+            (&[qcow2, (28, b"\x40")][..], Ok(Some(("qcow2", Some(1 << 30))))),
+            (&[(510, b"\x55\xaa"), cd], Ok(Some(("iso", Some(0))))),
+            (&[(510, b"\x55\xaa")], Ok(Some(("raw", None)))),
+            (&[(0, b"hello")], Ok(None)),
+            (&[qcow2, (15, b"\x68")], Err("names another file")),
+            (&[qcow2, (79, b"\x04")], Err("names another file")),
+            (&[qcow2, (35, b"\x02")], Err("encrypted")),
+            (&[qcow2, (25, b"\x01")], Err("14 TiB")),
+            (&[cd, (VOLUME + 40, b"Debian 12 ARM64")], Err("for arm64")),
+        ] {
+            let head = head(parts);
+            match (format(&head), expected) {
+                (Err(error), Err(words)) => assert!(error.to_string().contains(words), "{error}"),
+                (found, expected) => assert_eq!(found.map_err(|_| ""), expected),
+            }
+            (0..600).chain(VOLUME..VOLUME + 80).for_each(|length| _ = format(&head[..length]));
+        }
+    }
+}

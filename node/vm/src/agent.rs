@@ -1,0 +1,154 @@
+//! What `exec` runs beside the monitor: a client of QEMU's agent in the guest, and the way to the guest's screen.
+#![expect(clippy::disallowed_methods, reason = "short-lived processes with threads and clocks of their own")]
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+
+use crate::qemu::{AGENT, SCREEN};
+
+/// Bytes of a program's input, and of each of its outputs: the agent holds them in memory.
+const BYTES_MAX: u64 = 16 << 20;
+/// An agent that has not answered by then counts as absent.
+const ABSENT: Duration = Duration::from_secs(10);
+/// What is sent before the agent has opened its port may be lost, so the first words are repeated.
+const AGAIN: Duration = Duration::from_secs(1);
+/// How long a command may take.
+const ANSWER: Duration = Duration::from_secs(120);
+const LOOK_MAX: Duration = Duration::from_millis(250);
+/// Resets the agent's parser, and comes before its answer to the first words.
+const MARK: u8 = 0xff;
+
+/// One connection: QEMU serves one at a time, so each command has its own.
+struct Agent(BufReader<UnixStream>);
+
+impl Agent {
+    fn connect(patience: Duration) -> io::Result<Self> {
+        let (mut agent, begun) = (Agent(BufReader::new(UnixStream::connect(AGENT)?)), Instant::now());
+        agent.0.get_ref().set_read_timeout(Some(AGAIN))?;
+        agent.0.get_ref().set_write_timeout(Some(ANSWER))?;
+        while begun.elapsed() < patience {
+            let id = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
+            agent.0.get_mut().write_all(&[MARK])?;
+            agent.say("guest-sync-delimited", &json!({ "id": id }))?;
+            // Answers to earlier clients may come first.
+            while let Some(said) = agent.hear().ok().filter(|_| begun.elapsed() < patience) {
+                if said["return"] == id {
+                    agent.0.get_ref().set_read_timeout(Some(ANSWER))?;
+                    return Ok(agent);
+                }
+            }
+        }
+        Err(io::Error::other(
+            "no guest agent answers in this virtual machine: it may still be booting, or lacks qemu-guest-agent. \
+             smartnode machine console needs none",
+        ))
+    }
+
+    fn say(&mut self, command: &str, arguments: &Value) -> io::Result<()> {
+        let line = format!("{}\n", json!({ "execute": command, "arguments": arguments }));
+        self.0.get_mut().write_all(line.as_bytes())
+    }
+
+    fn hear(&mut self) -> io::Result<Value> {
+        let mut line = Vec::new();
+        if (&mut self.0).take(3 * BYTES_MAX).read_until(b'\n', &mut line)? == 0 {
+            return Err(io::Error::other("the virtual machine has ended"));
+        }
+        let text = line.rsplit(|byte| *byte == MARK).next().unwrap_or_default();
+        Ok(serde_json::from_slice(text).unwrap_or_default())
+    }
+
+    fn ask(mut self, command: &str, arguments: &Value) -> io::Result<Value> {
+        self.say(command, arguments)?;
+        let mut said = self.hear()?;
+        match said["error"]["desc"].as_str() {
+            Some(error) => Err(io::Error::other(error.to_owned())),
+            None => Ok(said["return"].take()),
+        }
+    }
+}
+
+/// Sets the guest's clock to this host's.
+pub fn set_clock() -> io::Result<Value> {
+    let agent = Agent::connect(2 * AGAIN)?;
+    agent.ask("guest-set-time", &json!({ "time": UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64 }))
+}
+
+/// Runs a program in the guest. The words are `input` or `none`, the names of variables of this process that it gets, `--`, and
+/// the program with its arguments. Its output comes when it has ended.
+pub fn exec(words: &[String]) -> io::Result<i32> {
+    let usage = || io::Error::other("no program: give a command");
+    let at = words.iter().position(|word| word == "--").ok_or_else(usage)?;
+    let ((input, names), argv) = (words[..at].split_first().ok_or_else(usage)?, &words[at + 1..]);
+    // The agent's own list would replace the whole environment.
+    let variables = names.iter().map(|name| format!("{name}={}", std::env::var(name).unwrap_or_default()));
+    let env = (!names.is_empty()).then(|| "env".to_owned());
+    let argv: Vec<String> = env.into_iter().chain(variables).chain(argv.iter().cloned()).collect();
+    let (path, arguments) = argv.split_first().ok_or_else(usage)?;
+    let mut order = json!({ "path": path, "arg": arguments, "capture-output": true });
+    let mut bytes = Vec::new();
+    if input == "input" && io::stdin().take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
+        return Err(io::Error::other("the guest agent takes at most 16 MiB: use ssh or the network for more"));
+    }
+    if !bytes.is_empty() {
+        order["input-data"] = STANDARD.encode(bytes).into();
+    }
+    let started = match Agent::connect(ABSENT)?.ask("guest-exec", &order) {
+        Ok(started) => started,
+        Err(error) => {
+            eprintln!("exec: {error}");
+            return Ok(127);
+        }
+    };
+    let mut pause = Duration::from_millis(5);
+    loop {
+        std::thread::sleep(pause);
+        pause = (pause * 2).min(LOOK_MAX);
+        let status = Agent::connect(ANSWER)?.ask("guest-exec-status", &json!({ "pid": started["pid"] }))?;
+        if status["exited"] == true {
+            return ended(&status);
+        }
+    }
+}
+
+fn ended(status: &Value) -> io::Result<i32> {
+    let bytes = |name: &str| STANDARD.decode(status[name].as_str().unwrap_or_default()).map_err(io::Error::other);
+    let mut output = io::stdout();
+    output.write_all(&bytes("out-data")?).and_then(|()| output.flush())?;
+    io::stderr().write_all(&bytes("err-data")?)?;
+    if status["out-truncated"] == true || status["err-truncated"] == true {
+        return Err(io::Error::other("the guest agent passes on at most 16 MiB: the rest is cut"));
+    }
+    let code = status["exitcode"].as_i64().or(status["signal"].as_i64().map(|signal| signal.saturating_add(128)));
+    Ok(code.and_then(|code| i32::try_from(code).ok()).unwrap_or(1))
+}
+
+/// Connects standard input and output to VNC.
+pub fn screen() -> io::Result<i32> {
+    let mut screen = UnixStream::connect(SCREEN)?;
+    let mut keys = screen.try_clone()?;
+    std::thread::spawn(move || {
+        let _ = pass(&mut io::stdin(), &mut keys);
+        keys.shutdown(std::net::Shutdown::Both)
+    });
+    // Rust's own would wait for the end of a line.
+    let mut output = std::fs::File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    pass(&mut screen, &mut output).map(|()| 0)
+}
+
+/// Copies by reading and writing: `io::copy` splices, which locks a pipe while it waits for a socket.
+fn pass(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
+    let mut bytes = vec![0; 64 << 10];
+    loop {
+        match from.read(&mut bytes)? {
+            0 => return Ok(()),
+            length => to.write_all(&bytes[..length])?,
+        }
+    }
+}

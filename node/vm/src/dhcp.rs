@@ -1,0 +1,114 @@
+//! Tells a guest the IPv4 address of a card by DHCP (RFC 2131). Nobody else is on that bridge, and leases never end.
+
+use std::ffi::OsString;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::os::fd::AsRawFd;
+
+use fabric::model::{Card, GUEST_PEER};
+use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrIn, sockopt};
+use smoltcp::wire::{DHCP_CLIENT_PORT, DHCP_SERVER_PORT, DhcpMessageType, DhcpOption, DhcpPacket, DhcpRepr};
+use tokio::net::UdpSocket;
+
+use crate::plan::Plan;
+
+/// Options of RFC 2132 that the library has no field for.
+const NAME_SERVERS: u8 = 6;
+const HOST_NAME: u8 = 12;
+const DOMAIN: u8 = 15;
+const MTU: u8 = 26;
+/// Some clients ignore shorter messages (RFC 1542).
+const BYTES_MIN: usize = 300;
+
+/// Listens on the bridge of a card.
+pub fn listen(number: usize) -> io::Result<UdpSocket> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let end = socket::socket(AddressFamily::Inet, SockType::Datagram, flags, None)?;
+    socket::setsockopt(&end, sockopt::BindToDevice, &OsString::from(format!("br{number}")))?;
+    socket::setsockopt(&end, sockopt::Broadcast, &true)?;
+    socket::bind(end.as_raw_fd(), &SockaddrIn::from(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, DHCP_SERVER_PORT)))?;
+    UdpSocket::from_std(end.into())
+}
+
+/// Answers the guest.
+pub async fn serve(socket: UdpSocket, plan: Plan, card: Card) {
+    let mut bytes = [0; 1_500];
+    while let Ok(length) = socket.recv(&mut bytes).await {
+        if let Some(answer) = answer(&bytes[..length], &plan, &card) {
+            // The guest asks again.
+            let _ = socket.send_to(&answer, (Ipv4Addr::BROADCAST, DHCP_CLIENT_PORT)).await;
+        }
+    }
+}
+
+fn v4(ip: IpAddr) -> Option<Ipv4Addr> {
+    if let IpAddr::V4(ip) = ip { Some(ip) } else { None }
+}
+
+fn answer(bytes: &[u8], plan: &Plan, card: &Card) -> Option<Vec<u8>> {
+    let packet = DhcpPacket::new_checked(bytes).ok()?;
+    let (asked, address) = (DhcpRepr::parse(&packet).ok()?, card.v4()?);
+    let own = v4(address.ip)?;
+    let message_type = match asked.message_type {
+        DhcpMessageType::Discover => DhcpMessageType::Offer,
+        DhcpMessageType::Request if asked.requested_ip.unwrap_or(asked.client_ip) == own => DhcpMessageType::Ack,
+        // The disk was another machine's, and remembers its address.
+        DhcpMessageType::Request => DhcpMessageType::Nak,
+        _ => return None,
+    };
+    let servers: Vec<u8> = plan.resolvers.iter().copied().filter_map(v4).flat_map(|ip| ip.octets()).collect();
+    let mtu = card.mtu.to_be_bytes();
+    let options = [
+        (NAME_SERVERS, &servers[..]),
+        (HOST_NAME, plan.name.as_bytes()),
+        (DOMAIN, plan.domain.as_bytes()),
+        (MTU, &mtu),
+    ];
+    let options = options.into_iter().filter(|(_, data)| !data.is_empty());
+    let options: Vec<DhcpOption<'_>> = options.map(|(kind, data)| DhcpOption { kind, data }).collect();
+    let told = DhcpRepr {
+        message_type,
+        your_ip: if message_type == DhcpMessageType::Nak { Ipv4Addr::UNSPECIFIED } else { own },
+        router: address.gateway.and_then(v4),
+        subnet_mask: Some(Ipv4Addr::from(!u32::MAX.checked_shr(address.prefix.into()).unwrap_or(0))),
+        server_identifier: Some(GUEST_PEER),
+        lease_duration: Some(u32::MAX),
+        additional_options: &options,
+        requested_ip: None,
+        client_identifier: None,
+        parameter_request_list: None,
+        max_size: None,
+        dns_servers: None,
+        ..asked
+    };
+    let mut bytes = vec![0; told.buffer_len().max(BYTES_MIN)];
+    told.emit(&mut DhcpPacket::new_unchecked(&mut bytes[..])).ok()?;
+    Some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::sample;
+
+    /// A message of this type, with further options.
+    fn message(kind: u8, options: &[u8]) -> Vec<u8> {
+        [&[1, 1, 6][..], &[0; 233], &[99, 130, 83, 99, 53, 1, kind], options, &[255]].concat()
+    }
+
+    #[test]
+    fn a_guest_gets_its_own_address_and_no_other() {
+        let plan = sample();
+        let told = |bytes: &[u8]| {
+            let bytes = answer(bytes, &plan, &plan.hardware.cards[0])?;
+            let packet = DhcpPacket::new_checked(&bytes[..]).unwrap();
+            let told = DhcpRepr::parse(&packet).unwrap();
+            Some((told.message_type, told.your_ip.octets(), told.subnet_mask?.octets()))
+        };
+        assert_eq!(told(&message(1, &[])), Some((DhcpMessageType::Offer, [10, 1, 0, 5], [255, 255, 0, 0])));
+        assert_eq!(told(&message(3, &[50, 4, 10, 1, 0, 5])).unwrap().0, DhcpMessageType::Ack);
+        assert_eq!(told(&message(3, &[50, 4, 10, 1, 0, 6])).unwrap().0, DhcpMessageType::Nak);
+        let whole = message(1, &[50, 200]);
+        (0..=whole.len()).for_each(|length| _ = told(&whole[..length]));
+    }
+}
