@@ -38,6 +38,10 @@ function terminal(m, verb) {
   h('iframe.term', { key: `${src} ${S.again}`, src, title: `Terminal of ${m.name}` }), command(verb === 'exec' ? cli('exec', '-it', m.name, program) : cli('machine', 'console', m.name))];
 }
 
+const screen = (m) => (may('member') ? [h('div.line.tools', action('Connect again', '', () => change({ again: S.now })), note('Shift-F6 takes the keyboard out of the screen.')),
+  h('iframe.term', { key: `screen ${S.again}`, src: `console/screen.html?path=${encodeURIComponent(one('machines', m.name, '/exec'))}`, title: `Screen of ${m.name}` })]
+  : empty('Not with your role', 'The screen needs the role member.'));
+
 const moves = (m) => (m.moves?.length ? table('Past moves', ['When', seesCluster() && 'From', seesCluster() && 'To', '#Down for'], [...m.moves].reverse(), (x) => [age(x.at_ms, ' ago'), x.from, x.to, x.outage_ms == null ? '' : `${x.outage_ms} ms`])
   : empty('It has not moved yet', 'A machine moves with its disk and its volumes.', cli('machine', 'move', m.name)));
 
@@ -45,13 +49,13 @@ export function machine(name, tab = '') {
   const path = one('machines', name), m = get(path, 3e3);
   if (!m) return page(name, { up: ['machines'] }, missing(path));
   const mood = stateOf(m, unreached()), why = m.status.reason || (mood[0] !== 'ok' && m.waiting), service = m.spec.labels?.service, verb = m.desired === 'stopped' ? 'start' : 'stop';
-  const views = { '': figures, log: () => log(`${path}/logs`, cli('logs', '--follow', name), m.status.started_ms), terminal: () => terminal(m, 'exec'), console: () => terminal(m, 'console'), moves };
+  const views = { '': figures, log: () => log(`${path}/logs`, cli('logs', '--follow', name), m.status.started_ms), terminal: () => terminal(m, 'exec'), console: () => terminal(m, 'console'), screen, moves };
   return page(name, { up: ['machines'], mood, sub: [imageOf(m), onNode(m.placement?.node, ' on '), mood[0] === 'ok' && m.status.started_ms && [', for ', age(m.status.started_ms)]],
     acts: [opens('Restart', 'deployer', ['machine-restart', name]), !service && opens(capital(verb), 'deployer', [`machine-${verb}`, name]),
       m.placement?.moving_to ? opens('Cancel the move', 'member', ['machine-stay', name]) : opens('Move', 'member', ['machine-move', name]),
       opens('Change', 'deployer', service ? ['service-change', service] : ['machine-change', name]), opens('Delete', 'member', ['machine-delete', name])] },
   why && answer(mood[0] === 'ok' ? 'warn' : mood[0], sentence(why), ' ', link(['machines', name, 'log'], 'See its log')),
-  tabs(['machines', name], { '': 'Overview', log: 'Log', terminal: 'Terminal', console: 'Console', moves: 'Moves' }, tab), h('div', { key: `tab ${tab}` }, (views[tab] || figures)(m)));
+  tabs(['machines', name], { '': 'Overview', log: 'Log', ...(m.spec.kind === 'vm' ? { screen: 'Screen' } : { terminal: 'Terminal' }), console: 'Console', moves: 'Moves' }, tab), h('div', { key: `tab ${tab}` }, (views[tab] || figures)(m)));
 }
 
 const verb = (word, intro) => (name) => simple(`${capital(word)} ${name}`, ['machines', name], 'deployer', ['POST', one('machines', name, `/${word}`)], cli('machine', word, name), { intro });

@@ -25,10 +25,12 @@ const MODULES: &[(&str, &str)] = files!(
 );
 /// Its other files.
 const LOOKS: &[(&str, &str)] = files!("icon.svg" "style.css");
-/// The terminal's files. xterm.js is version 6.0.0, and its addon 0.11.0.
+/// The files of terminal and screen. xterm.js is version 6.0.0, and its addon 0.11.0.
 const TERMINAL: &[(&str, &str)] = &[
     ("terminal.html", include_str!("../page/terminal.html")),
     ("terminal.js", include_str!("../page/terminal.js")),
+    ("screen.html", include_str!("../page/screen.html")),
+    ("screen.js", include_str!("../page/screen.js")),
     ("xterm.css", include_str!("../../../third_party/xterm/xterm.css")),
     ("xterm.js", include_str!("../../../third_party/xterm/xterm.mjs")),
     ("xterm-fit.js", include_str!("../../../third_party/xterm/addon-fit.mjs")),
@@ -89,7 +91,10 @@ pub fn answer(path: &str, headers: &HeaderMap) -> Option<Response<Body>> {
     let has = |name, word: &str| headers.get(name).is_some_and(|it| it.to_str().is_ok_and(|it| it.contains(word)));
     let head = Response::builder()
         .header(CONTENT_TYPE, file.kind())
-        .header(CONTENT_SECURITY_POLICY, if path == "/console/terminal.html" { TERMINAL_POLICY } else { POLICY })
+        .header(
+            CONTENT_SECURITY_POLICY,
+            if ["/console/terminal.html", "/console/screen.html"].contains(&path) { TERMINAL_POLICY } else { POLICY },
+        )
         .header(X_CONTENT_TYPE_OPTIONS, "nosniff")
         .header(REFERRER_POLICY, "same-origin")
         // After an upgrade no browser may mix old modules with new ones.

@@ -5,7 +5,7 @@ import { palette } from './palette.js';
 import { HOSTILE, all, answerOf, check, checkBody, described, draw, healthy, text, visit } from './samples.js';
 
 const TENANT = { subject: 'member acme/anna', role: 'admin', tenant: 'acme' };
-const PARTS = { machines: ['log', 'terminal', 'console', 'moves'], services: ['log'], projects: ['log'], apps: ['log'] };
+const PARTS = { machines: ['log', 'terminal', 'console', 'screen', 'moves'], services: ['log'], projects: ['log'], apps: ['log'] };
 // What a field takes.
 const TYPED = { cpu: '2', memory: '1g', size: '20g', publish: '80:80', env: 'A=b', variables: 'A=b', ttl: '1d', command: 'a "b c"' };
 
