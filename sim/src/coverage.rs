@@ -32,7 +32,7 @@ const LINES: [(&str, &str); 13] = [
 ];
 
 /// Situations that a long swarm of whole nodes under all faults must reach.
-pub const SITUATIONS: [&str; 98] = [
+pub const SITUATIONS: [&str; 100] = [
     "balanced",
     "copies-compared",
     "copies-damaged",
@@ -57,6 +57,8 @@ pub const SITUATIONS: [&str; 98] = [
     "frozen",
     "full-disks",
     "garbage",
+    "guests-arrived",
+    "guests-returned",
     "hangs",
     "islands",
     "jumps",

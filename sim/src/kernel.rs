@@ -24,14 +24,17 @@ use fabric::limits::LEASE_FREEZE_MARGIN;
 use fabric::model::{MachineSpec, MachineState, MachineStatus};
 use fabric::seams::Clock;
 use smartnode_runtime::{
-    Duplex, ExecStream, Frozen, KeptDisk, Launch, Limits, LogLine, LogQuery, Meters, Moment, Observed, Runtime,
-    RuntimeError,
+    Duplex, ExecStream, Frozen, KeptDisk, Launch, Limits, LogLine, LogQuery, Meters, Moment, Monitor, Observed,
+    Runtime, RuntimeError,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
+use self::guests::Stage;
 use crate::power::Supply;
 use crate::trace::Recorder;
+
+mod guests;
 
 /// Time that the start of a machine takes.
 const START: Duration = Duration::from_millis(30);
@@ -109,6 +112,9 @@ struct Machine {
     lost: bool,
     /// Orders that its supervisor has not read yet, because it hangs.
     unread: Vec<Order>,
+    stage: Stage,
+    /// Tells this run from all others on its host.
+    run: u64,
 }
 
 impl Machine {
@@ -118,12 +124,16 @@ impl Machine {
         let expires = self.deadline.is_some_and(|deadline| now + LEASE_FREEZE_MARGIN >= deadline);
         let freezes = self.up && self.launch.spec.exclusive && expires && !self.frozen.by_lease && !hangs;
         self.frozen.by_lease |= freezes;
-        self.disk.writes += u64::from(self.runs());
+        self.disk.writes += u64::from(self.works());
         freezes
     }
 
     fn runs(&self) -> bool {
         self.up && !self.frozen.by_lease && !self.frozen.by_order
+    }
+
+    fn works(&self) -> bool {
+        self.runs() && self.stage == Stage::Here
     }
 
     /// Carries out an order to the supervisor. Returns whether it thawed the machine.
@@ -204,6 +214,12 @@ pub struct Counts {
     pub fenced: u64,
     /// Starts that failed because of a fault.
     pub failed_starts: u64,
+    /// Guests that went on at the destination of a live move.
+    pub guests_arrived: u64,
+    /// Guests that went on at its source after SWITCH.
+    pub guests_returned: u64,
+    /// Runs that were prepared.
+    runs: u64,
 }
 
 /// The machines of one host.
@@ -253,7 +269,7 @@ impl Kernel {
     pub fn running(&self, boottime: Duration) -> Vec<Running> {
         let mut machines = self.machines();
         self.settle(&mut machines, boottime);
-        let running = machines.values().filter(|machine| machine.runs());
+        let running = machines.values().filter(|machine| machine.works());
         let name = |machine: &Machine| Running {
             id: machine.launch.id,
             epoch: machine.launch.epoch,
@@ -449,7 +465,10 @@ impl FakeRuntime {
             let (Some(machine), true) = (machine, staged.get(&id).is_some_and(|staged| staged.prepared)) else {
                 return Ok(false);
             };
-            staged.remove(&id).into_iter().for_each(|staged| machine.disk = staged.content);
+            // What a guest has written since it went on here is in its volumes, and not in a layer.
+            let (is_guest, own) = (machine.launch.spec.options.is_vm(), machine.disk);
+            let is_behind = |it: &Staged| is_guest && it.content.born == own.born && it.content.writes < own.writes;
+            staged.remove(&id).filter(|it| !is_behind(it)).into_iter().for_each(|it| machine.disk = it.content);
             Ok(true)
         });
         adopted.unwrap_or(false)
@@ -534,9 +553,12 @@ impl Runtime for FakeRuntime {
                 return Err(RuntimeError::State { id, state: "up".to_owned(), hint });
             }
             let (launch, deadline) = (launch.clone(), launch.lease_deadline);
+            self.kernel.count(|counts| counts.runs += 1);
             let empty = Content { born: launch.epoch, writes: 0 };
             let fresh = Machine {
                 disk: machines.get(&id).map_or(empty, |machine| machine.disk),
+                stage: Stage::of(&launch),
+                run: self.kernel.counts().runs,
                 launch,
                 up: false,
                 frozen: Frozen::default(),
@@ -584,6 +606,14 @@ impl Runtime for FakeRuntime {
         Ok(())
     }
 
+    async fn monitor(&self, id: MachineId, order: &str) -> Result<Monitor, RuntimeError> {
+        self.open_monitor(id, order)
+    }
+
+    async fn go_on(&self, launch: &Launch, order: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
+        self.reload(launch, order)
+    }
+
     async fn stop(&self, id: MachineId, grace: Duration) -> Result<(), RuntimeError> {
         self.wait_for_supervisor(grace + KILL).await;
         sleep(STOP).await;
@@ -599,7 +629,8 @@ impl Runtime for FakeRuntime {
     }
 
     async fn destroy(&self, id: MachineId) -> Result<(), RuntimeError> {
-        if let Some(machine) = self.take(id).await? {
+        // A guest keeps nothing but its volumes.
+        if let Some(machine) = self.take(id).await?.filter(|machine| !machine.launch.spec.options.is_vm()) {
             let mut destroyed = self.kernel.destroyed.lock().unwrap_or_else(PoisonError::into_inner);
             destroyed.push((id, machine.launch.epoch));
         }

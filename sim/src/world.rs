@@ -489,6 +489,8 @@ impl World {
                 ("thawed", machines.thawed),
                 ("fenced", machines.fenced),
                 ("failed-starts", machines.failed_starts),
+                ("guests-arrived", machines.guests_arrived),
+                ("guests-returned", machines.guests_returned),
                 ("torn", disk.torn),
                 ("full-disks", disk.full),
                 ("failed-syncs", disk.failed_syncs),

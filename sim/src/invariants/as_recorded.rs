@@ -14,7 +14,7 @@ use crate::ids::HostId;
 /// alone. Missing caps are left out, since the host fills them in.
 fn given(spec: &MachineSpec) -> MachineSpec {
     MachineSpec {
-        command: spec.command.clone(),
+        command: if spec.options.is_vm() { Vec::new() } else { spec.command.clone() },
         env: spec.env.clone(),
         resources: Resources { burst_cpu_millis: None, burst_memory_bytes: None, ..spec.resources },
         exclusive: spec.exclusive,

@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod fragile;
 pub mod greedy;
 pub mod gremlins;
+mod guests;
 pub mod history;
 pub mod ledger;
 pub mod node;

@@ -9,13 +9,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::identity::NodeKey;
 use fabric::ids::{Digest, NodeId, TokenId};
 use fabric::limits::CERTIFICATE_TTL;
-use fabric::model::{Capacity, Labels, Role};
+use fabric::model::{Capacity, DISK_FORMAT_LABEL, Hypervisor, Labels, Role};
 use fabric::rpc::{BoxFuture, Refusal};
 use fabric::seams::draw;
 use fabric::token::JoinToken;
@@ -85,9 +86,12 @@ impl Host for QuietHost {
         let (total_bytes, free_bytes) = self.0.space();
         Some(DiskSpace { total_bytes, free_bytes })
     }
+    fn hypervisor(&self) -> Poll<Option<Hypervisor>> {
+        Poll::Ready(Some(Hypervisor::default()))
+    }
 }
 
-/// Images that exist on every node.
+/// Images that exist on every node, and serve as disks, too.
 #[derive(Debug)]
 struct AllImages;
 
@@ -95,11 +99,14 @@ struct AllImages;
 impl Images for AllImages {
     async fn fetch(&self, _: Digest, _: Vec<NodeId>) -> Result<Ready, Refusal> {
         let (command, env, workdir) = (vec!["simulated".to_owned()], Vec::new(), String::new());
-        let config = ImageConfig::default();
+        let config = ImageConfig { labels: [(DISK_FORMAT_LABEL.into(), "raw".into())].into(), ..Default::default() };
         Ok(Ready { rootfs: PathBuf::from("simulated"), command, env, workdir, config })
     }
     async fn pack(&self, _: Vec<String>, _: bool) -> Result<Packed, Refusal> {
         Err(Refusal::internal("simulated hosts have no files to pack"))
+    }
+    async fn pack_program(&self, _: Vec<PathBuf>) -> Result<Packed, Refusal> {
+        Ok(Packed { digest: Digest::of(b"monitor"), size_bytes: 1, manifest: Default::default(), skipped: 0 })
     }
     async fn inspect(&self, digest: Digest) -> Result<ImageDetails, Refusal> {
         Ok(ImageDetails { digest, size_bytes: 1, entries: 1, config: ImageConfig::default(), origin: None })

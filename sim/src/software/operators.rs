@@ -44,7 +44,7 @@ use crate::kernel::{FakeRuntime, Running};
 use crate::scenario::Strike;
 use crate::software::budget::Budget;
 use crate::software::history::{is_shown, is_whole};
-use crate::software::{outside, served, sharing, strikes};
+use crate::software::{guests, outside, served, sharing, strikes};
 
 /// Most machines in the cluster at once.
 const MACHINES_MAX: usize = 8;
@@ -264,7 +264,8 @@ fn options(machine: &Name) -> MachineOptions {
     let on_loss = if draw == 1 { OnLoss::Wait } else { OnLoss::Restart };
     let volumes = [(draw == 2).then(|| format!("{machine}:/data")), (sum % 8 == 6).then(|| format!("{machine}-b:/b"))];
     let volumes = volumes.into_iter().flatten().chain(sharing::mount(sum)).collect();
-    MachineOptions { on_loss, unknown: unknown.into_iter().collect(), volumes, ..MachineOptions::default() }
+    let options = MachineOptions { on_loss, unknown: unknown.into_iter().collect(), volumes, ..Default::default() };
+    guests::options(options, machine, sum)
 }
 
 /// Time between two rounds of copies: short enough for all copies to be complete at the end of the calm.
@@ -293,7 +294,7 @@ fn changed(record: Box<MachineRecord>, rng: &mut StdRng) -> Order {
     let mut spec = record.spec.clone();
     spec.resources.memory_bytes = rng.random_range(1..5_u64) * (64 << 20);
     let restart = rng.random_bool(0.3);
-    if restart {
+    if restart && !spec.options.is_vm() {
         spec.env = vec![(TURN.to_owned(), rng.random::<u32>().to_string())];
     }
     Order::Change(record, Box::new(MachineChange { spec, restart, pull: false, keep_disk: false }))
@@ -510,7 +511,7 @@ impl Operators {
         progress: &Progress,
         strike: Strike,
     ) {
-        while progress.view().phase != strike.phase {
+        while guests::phase(&progress.view().phase) != strike.phase {
             sleep(LOOK).await;
         }
         let Some(victim) = strikes::victim(&context.cluster.ledger, record, to, strike.victim) else { return };
@@ -643,7 +644,7 @@ impl Operators {
             let service = publish.filter(|_| rng.random_bool(SERVES)).map(|port| format!("s{}", port.host_port));
             let network = rng.random_bool(JOINS).then(|| name(NETWORK));
             let spec = spec(rng.random_bool(0.6), publish, service, network);
-            let spec = sharing::fitted(MachineSpec { options: options(&own), ..spec });
+            let spec = guests::fitted(sharing::fitted(MachineSpec { options: options(&own), ..spec }));
             let new = NewMachine { name: own, spec, desired: Desired::Running };
             return Some(Order::Make(tenant, Box::new(new)));
         }
