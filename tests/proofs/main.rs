@@ -2,6 +2,7 @@
 
 mod console;
 mod databases;
+mod guests;
 mod layouts;
 mod pair;
 mod programs;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use smartnode_tests::guests::{BOOT, tiny};
 use smartnode_tests::machines::{BEAT, COUNT, IDLE, IMAGE, is_running, owner, pid};
 use smartnode_tests::{Cluster, http, poll};
 
@@ -13,7 +14,23 @@ fn a_machine_lives_and_dies() {
     cluster.pack(0);
     let script = "echo hello from $NAME; echo trouble >&2; while :; do sleep 1; done";
     let made = cluster.create(1, "web", &["--label", "tier=front", "--env", "NAME=web"], script);
+    lives_and_dies(&cluster, &made, IMAGE, ("hello from web", "/kept"));
+}
+
+#[test]
+#[ignore = "needs root, namespaces and QEMU"]
+fn a_virtual_machine_lives_and_dies() {
+    let cluster = Cluster::of(3, "vmlife");
+    let flags = "--kind vm --memory 192MiB --disk 128MiB --label tier=front --wait --timeout 4m -o json";
+    let made = cluster.say(&format!("machine create web --image {} {flags}", tiny().display())).json();
+    lives_and_dies(&cluster, &made, "tiny", ("the guest is up", "/disk/kept"));
+}
+
+/// The machine `web` has logged a greeting, and keeps a file at this path.
+fn lives_and_dies(cluster: &Cluster, made: &serde_json::Value, image: &str, (greeting, kept): (&str, &str)) {
     assert_eq!(made["status"]["state"], "running", "{made}");
+    poll::until("it has greeted", BOOT, || cluster.cli(0, &["machine", "logs", "web"]).stdout.find(greeting));
+    cluster.in_guest(0, "web", "true");
     // All nodes show it alike, by name and by label.
     for at in 0..3 {
         let (seen, _) = cluster.wait_machine(at, "web", "runs", Duration::from_secs(5), is_running);
@@ -24,31 +41,31 @@ fn a_machine_lives_and_dies() {
         let done = cluster.exec(at, "web", &["/bin/sh", "-c", "echo out; echo err >&2; exit 7"]);
         assert_eq!((done.code, done.stdout.as_str(), done.stderr.as_str()), (7, "out\n", "err\n"));
         let logs = cluster.cli(at, &["machine", "logs", "web"]).ok();
-        assert!(logs.stdout.contains("hello from web"), "{logs:?}");
+        assert!(logs.stdout.contains(greeting), "{logs:?}");
     }
 
-    let home = owner(&made).unwrap();
-    let before = pid(&made).unwrap();
+    let home = owner(made).unwrap();
+    let before = pid(made).unwrap();
     cluster.cli(2, &["machine", "restart", "web", "--wait"]).ok();
     let (again, _) = cluster.wait_on(0, "web", home, Duration::from_secs(10));
     assert_ne!(pid(&again), Some(before));
-    cluster.exec(0, "web", &["/bin/sh", "-c", "echo kept > /kept"]).ok();
+    cluster.in_guest(0, "web", &format!("echo kept > {kept}"));
     cluster.cli(0, &["machine", "stop", "web", "--wait"]).ok();
     assert_eq!(cluster.copies(made["id"].as_str().unwrap()), Vec::<usize>::new());
     let stopped = cluster.exec(1, "web", &["/bin/true"]);
     assert_ne!(stopped.code, 0, "{stopped:?}");
     cluster.cli(1, &["machine", "start", "web", "--wait"]).ok();
-    assert_eq!(cluster.exec(2, "web", &["/bin/cat", "/kept"]).ok().stdout, "kept\n");
+    assert_eq!(cluster.in_guest(2, "web", &format!("/bin/cat {kept}")), "kept\n");
 
-    let used = cluster.cli(0, &["image", "delete", IMAGE, "--yes"]);
+    let used = cluster.cli(0, &["image", "delete", image, "--yes"]);
     assert_eq!(used.code, 5, "{used:?}");
-    assert!(used.stderr.contains(IMAGE) && used.stderr.contains("hint"), "{used:?}");
+    assert!(used.stderr.contains(image) && used.stderr.contains("hint"), "{used:?}");
     cluster.cli(1, &["machine", "delete", "web", "--yes", "--wait"]).ok();
     assert_eq!(cluster.cli(2, &["machine", "inspect", "web"]).code, 3);
     poll::until("nothing of it is left", Duration::from_secs(10), || {
         cluster.copies(made["id"].as_str()?).is_empty().then_some(())
     });
-    cluster.cli(0, &["image", "delete", IMAGE, "--yes"]).ok();
+    cluster.cli(0, &["image", "delete", image, "--yes"]).ok();
 }
 
 #[test]
