@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo test test-all proofs test-console test-api test-guests bench bench-overlay peers build package test-package sim swarm mutants fmt setup tools browser clients clean
+.PHONY: help demo test test-all proofs test-console test-api test-guests chaos chaos-vm bench bench-overlay peers build package test-package sim swarm mutants fmt setup tools browser clients virtual clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -9,7 +9,7 @@ demo: setup ## build, then a throw-away fabric of three nodes: join, run, fail o
 	cargo build --release --locked -p smartnode
 	target/release/smartnode demo
 
-test: setup tools browser clients ## formatting, lints, licences, all tests, the simulator's determinism check and a short swarm
+test: setup tools browser clients virtual ## formatting, lints, licences, all tests, the simulator's determinism check and a short swarm
 	./scripts/test
 
 test-all: export SMARTNODE_TEST_ALL = 1
@@ -25,10 +25,18 @@ test-guests: setup ## what becomes of machines when hosts reboot, lose power, ar
 	@./scripts/setup guests
 	./scripts/guests/run $(PROGRAM)
 
+chaos: setup ## real nodes under seeded faults, with a report in target/chaos (root; two minutes a seed); FROM=n, SEEDS=n, SECONDS=n
+	./scripts/chaos $(or $(FROM),1) $(or $(SEEDS),2) $(or $(SECONDS),60)
+
+chaos-vm: setup ## the same on three emulated hosts with systemd and the package (root; ten minutes a seed)
+	@./scripts/setup guests
+	cargo build --release --locked -p smartnode
+	./scripts/chaos guests $(or $(FROM),1) $(or $(SEEDS),1) $(or $(SECONDS),120)
+
 test-api: setup ## compares the admin API with its description, by schemathesis (root)
 	./scripts/test-api
 
-bench: setup peers browser ## figures beside those of etcd, serf, LXD and podman; ROW=name for one row, RECORD=1 writes docs/figures.md
+bench: setup peers browser virtual ## figures beside those of etcd, serf, LXD and podman; ROW=name for one row, RECORD=1 writes docs/figures.md
 	cargo build --release --locked -p smartnode
 	cargo build --profile swarm --locked -p smartnode-sim
 	cargo bench --locked -p smartnode-tests --bench fabric -- $(ROW) $(if $(RECORD),--record)
@@ -76,6 +84,9 @@ browser:
 
 clients:
 	@./scripts/setup clients
+
+virtual:
+	@./scripts/setup virtual
 
 clean: ## remove what was built
 	cargo clean

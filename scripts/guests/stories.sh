@@ -20,6 +20,31 @@ form() {
   touch formed
 }
 
+# The same from the Debian package, as the README says.
+form_packaged() {
+  local n join
+  each start
+  each install_package
+  on 1 "$smartnode init --name n1 --advertise 10.77.0.11:7420 --detach"
+  join="$(on 1 "$smartnode token create --uses 2")"
+  for n in 2 3; do
+    on "$n" "$join --quiet --timeout 10m --name n$n --detach"
+  done
+  on 1 "$smartnode status --wait-tolerance 1" > /dev/null
+  for n in 1 2 3; do
+    on "$n" 'systemctl --quiet is-active smartnode && sync' || fail "n$n does not run under systemd"
+  done
+}
+install_package() { on "$1" 'tar --extract --file=/dev/vdb --directory=/root smartnode.deb && dpkg --install /root/smartnode.deb > /dev/null'; }
+
+discard() {
+  local n
+  for n in 1 2 3 4; do
+    is_off "$n" || cut_power "$n"
+  done
+  rm -f ./*.qcow2 formed
+}
+
 install_program() {
   on "$1" 'tar --extract --file=/dev/vdb --directory=/usr/local/bin smartnode'
   enable_node "$1"
@@ -234,3 +259,32 @@ story_walls() {
 }
 perl_in() { on 1 "timeout 300 smartnode --tenant $1 machine exec walls -- /usr/bin/perl -e '$2'"; }
 pid_of_walls() { on 1 "smartnode machine inspect walls --output json | grep '\"pid\"'"; }
+
+# Docker and firewalld come to a host that has machines. Both drop what is forwarded.
+story_neighbours() {
+  local name flags
+  on 1 "$smartnode image from-host perl /usr/bin/perl /bin/sh" > /dev/null
+  for flags in 'near --node n2 -p 8080:80' 'far --node n1'; do
+    on 1 "$smartnode machine create $flags --image perl --wait -- /usr/bin/perl -e '$greeter'" > /dev/null
+  done
+  perl -e "$greeter" &
+  # shellcheck disable=SC2064 # the server of now
+  trap "kill $!" EXIT
+  on 2 'firewall-offline-cmd --add-port=7420/udp --add-port=8080/tcp > /dev/null && systemctl start firewalld && systemctl start docker'
+  on 2 "$smartnode image export perl /root/perl.tar && docker load --quiet --input /root/perl.tar" > /dev/null
+  name="$(on 2 docker images --quiet)"
+  for _ in 'at their start' 'after a reload'; do
+    eventually 300 "a machine reaches one of another host" from_near far
+    eventually 300 "it reaches the outside" from_near 10.77.0.1
+    eventually 300 "its port is published" perl -e "$caller" 10.77.0.12 8080
+    eventually 300 "a container of Docker reaches the outside" on 2 "docker run --rm $name /usr/bin/perl -e '$caller' 10.77.0.1 80"
+    on 2 firewall-cmd --quiet --reload
+  done
+  on 2 'smartnode doctor | grep -i firewall' >&2
+  on 1 "$smartnode machine delete near far --yes" > /dev/null
+  on 2 systemctl stop docker.socket docker firewalld
+}
+greeter='socket(S, 2, 1, 0); bind(S, pack("Sna12", 2, 80, "")) or die; listen(S, 9); print(C "hello"), close C while accept(C, S)'
+# shellcheck disable=SC2016 # perl expands them
+caller='alarm 20; socket(S, 2, 1, 0); connect(S, pack("Sna4x8", 2, $ARGV[1], scalar gethostbyname($ARGV[0]))) or die; <S> eq "hello" or die'
+from_near() { on 1 "timeout 60 smartnode machine exec near -- /usr/bin/perl -e '$caller' $1 80"; }

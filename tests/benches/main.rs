@@ -10,6 +10,8 @@ mod apps;
 mod console;
 mod deaths;
 mod door;
+mod full;
+mod guests;
 mod idle;
 mod images;
 mod joins;
@@ -68,6 +70,7 @@ const MEASURES: &[(&str, Measure)] = &[
     ("move", moves::small),
     ("move-64", moves::large),
     ("move-volume", volumes::moves),
+    ("move-live", guests::moves),
     ("drain", moves::drain),
     ("copy", volumes::idle),
     ("pgbench", volumes::pgbench),
@@ -78,6 +81,7 @@ const MEASURES: &[(&str, Measure)] = &[
     ("token", tenants::tokens),
     ("console", console::rows),
     ("neighbour", neighbour::story),
+    ("full", full::day),
     ("idle", idle::idle),
     ("busy", idle::busy),
     ("slow", slow::writes),
@@ -111,7 +115,7 @@ fn run(wanted: &[String], record: bool) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!("the hosts are network namespaces and the machines containers: run this as root");
     }
-    on_interrupt(poll::end)?;
+    poll::end_on_interrupt()?;
     let directory = samples_directory()?;
     let voice = Voice(Instant::now());
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
@@ -151,23 +155,6 @@ fn measured(measure: Measure, voice: &Voice) -> Result<Vec<Row>> {
         let words = panic.downcast_ref::<String>().map(String::as_str);
         bail!("{}", words.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("it panicked"))
     })
-}
-
-/// Calls `then` at the first Ctrl-C or SIGTERM. It ends every wait, so that all hosts and files are removed before the
-/// exit.
-fn on_interrupt(then: fn()) -> Result<()> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut signals =
-        runtime.block_on(async { anyhow::Ok((signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)) })?;
-    std::thread::spawn(move || {
-        runtime.block_on(async {
-            tokio::select! { _ = signals.0.recv() => {}, _ = signals.1.recv() => {} }
-        });
-        then();
-        eprintln!("ending, and cleaning up");
-    });
-    Ok(())
 }
 
 fn samples_directory() -> Result<PathBuf> {

@@ -12,7 +12,7 @@ use smartnode_tests::{Cluster, http};
 
 use crate::Voice;
 
-const PORT: u16 = 5_432;
+pub const PORT: u16 = 5_432;
 /// Rounds of a minute, alone and beside the other tenant.
 const ROUNDS: [usize; 2] = [3, 10];
 /// Memory that each node has for itself and its machines: the three share this host.
@@ -37,7 +37,7 @@ const HOGS: [(&str, &str, &str); 6] = [
 ];
 
 /// The p99 of a minute of transactions, in milliseconds.
-fn minute(cluster: &Cluster) -> Result<f64> {
+pub fn minute(cluster: &Cluster) -> Result<f64> {
     let logs = tempfile::tempdir()?;
     let ran = cluster
         .pgbench(0, PORT)
@@ -79,7 +79,7 @@ fn take_all(cluster: &Cluster, greedy: &Tenant<'_>, is_over: &AtomicBool) -> Res
 }
 
 /// Three nodes, of which the first is a front door.
-fn small_nodes() -> Result<Cluster> {
+pub fn small_nodes() -> Result<Cluster> {
     let mut cluster = Cluster::hosts(3, "bgreed");
     let all_kib: u64 =
         std::fs::read_to_string("/proc/meminfo")?.split_whitespace().nth(1).context("memory")?.parse()?;

@@ -10,8 +10,10 @@
 
 pub mod browser;
 pub mod bucket;
+pub mod chaos;
 mod cluster;
 pub mod code;
+pub mod guests;
 pub mod hosts;
 pub mod http;
 pub mod imports;

@@ -14,6 +14,25 @@ pub fn end() {
     ENDED.store(true, Ordering::Relaxed);
 }
 
+/// Calls [`end`] at the first Ctrl-C or SIGTERM. So all hosts and files are removed before the exit.
+///
+/// # Errors
+/// When signals cannot be heard.
+pub fn end_on_interrupt() -> anyhow::Result<()> {
+    use tokio::signal::unix::{SignalKind, signal};
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut signals =
+        runtime.block_on(async { anyhow::Ok((signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)) })?;
+    std::thread::spawn(move || {
+        runtime.block_on(async {
+            tokio::select! { _ = signals.0.recv() => {}, _ = signals.1.recv() => {} }
+        });
+        end();
+        eprintln!("ending, and cleaning up");
+    });
+    Ok(())
+}
+
 /// Whether [`end`] was called.
 pub fn ended() -> bool {
     ENDED.load(Ordering::Relaxed)

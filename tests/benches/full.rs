@@ -1,0 +1,71 @@
+//! A cluster whose guarantees are all given away, through a day of bursts: how much of it is used, and what a database notices.
+
+use anyhow::{Context, Result};
+use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::tenants::words;
+
+use crate::Voice;
+use crate::neighbour::{PORT, minute, small_nodes};
+
+/// Minutes of the database alone, and in the full cluster.
+const ROUNDS: [usize; 2] = [2, 4];
+/// Machines beside the database on each node.
+const EACH: u64 = 3;
+/// A machine's day takes two minutes, and begins at its own hour. It asks for nothing at night and for four times its guarantee at
+/// noon, and fills 90 % of its memory. The arguments are its guarantees, and its hour.
+const DAY: &str = r#"($cores, $bytes, $hour) = @ARGV; push(@held, "x" x 1e6) while @held < 0.9 * $bytes / 1e6;
+    while (1) { $busy = 4 * $cores * (0.5 + 0.5 * sin(6.283 * (time / 120 + $hour / 24))) ** 3; $until = (times)[0] + 0.02;
+    $n++ while (times)[0] + 0 * grep(1, 1 .. 999) < $until; $rest = 0.02 / ($busy + 0.005) - 0.02; select(undef, undef, undef, $rest) if $rest > 0 }"#;
+
+/// Ticks in which this host has worked, and all of them.
+fn ticks() -> Result<(f64, f64)> {
+    let text = std::fs::read_to_string("/proc/stat")?;
+    let all: Vec<f64> = text.split_whitespace().skip(1).take(8).map(str::parse).collect::<Result<_, _>>()?;
+    Ok((all.iter().sum::<f64>() - all[3] - all[4], all.iter().sum()))
+}
+
+/// The whole story.
+pub fn day(voice: &Voice) -> Result<Vec<Row>> {
+    let least = [Aim::at_least(Statistic::Median, 80.0)];
+    let mut cpu = Row::new("full-cpu", "share of the cores that a full cluster uses", "%", &least);
+    let mut memory = Row::new("full-memory", "share of the offered memory that its machines use", "%", &least);
+    let what = "p99 of a guaranteed database's transactions in that cluster, in that of the database alone";
+    let mut p99 = Row::new("full", what, "x", &[Aim::at_most(Statistic::Median, 1.5)]);
+    let cluster = &small_nodes()?;
+    cluster.pack_postgres(0);
+    cluster.create_postgres(0, "db", PORT, &words("--node n1 --cpu 0.5 --memory 256MiB --volume data:/data"));
+    cluster.fill_postgres(0, PORT, 5);
+    let alone = (0..ROUNDS[0]).map(|_| minute(cluster)).sum::<Result<f64>>()? / ROUNDS[0] as f64;
+    let node = cluster.get(0, "/v1/nodes/n1").context("a node")?;
+    let [millis, bytes] =
+        ["cpu_millis", "memory_bytes"].map(|name| node["capacity"][name].as_u64().unwrap_or_default());
+    cluster.say("image from-host perl /usr/bin/perl");
+    // The nodes share this host's cores, which are given away once.
+    let cores = format!("{:.3}", (millis - 500) as f64 / 1e3 / (3 * EACH) as f64);
+    for number in 0..3 * EACH {
+        let own = ((bytes - if number % 3 == 0 { 256 << 20 } else { 0 }) / EACH).to_string();
+        let line = format!(
+            "machine create m{number} --image perl --network none --node n{} --cpu {cores} --memory {own} --wait",
+            number % 3 + 1
+        );
+        let hour = (24 * number / (3 * EACH)).to_string();
+        cluster.cli(0, &[&words(&line)[..], &["--", "/usr/bin/perl", "-e", DAY, &cores, &own, &hour]].concat()).ok();
+        cluster.say(&format!("machine update m{number} --node none"));
+    }
+    cluster.say("node balance --auto 1m");
+    for _ in 0..ROUNDS[1] {
+        let before = ticks()?;
+        p99.ours.push(minute(cluster)? / alone);
+        let (after, machines) = (ticks()?, cluster.get(0, "/v1/tenants/default/machines").context("machines")?);
+        cpu.ours.push(100.0 * (after.0 - before.0) / (after.1 - before.1));
+        let used =
+            machines["items"].as_array().into_iter().flatten().filter_map(|it| it["status"]["memory_bytes"].as_f64());
+        memory.ours.push(100.0 * used.sum::<f64>() / (3 * bytes) as f64);
+        voice.say(&format!("CPU {:.0?} %, memory {:.0?} %, p99 {:.1?} x", cpu.ours, memory.ours, p99.ours));
+    }
+    p99.note(format!(
+        "100 transactions a second, alone with a p99 of {alone:.1} ms. Three nodes and the client share this host. Nine machines have all \
+         other guarantees, and burst to four times theirs by turns; `balance --auto` is on, and finds no room to move any"
+    ));
+    Ok(vec![cpu, memory, p99])
+}

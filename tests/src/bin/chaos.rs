@@ -1,0 +1,65 @@
+//! `chaos [guests] FROM SEEDS SECONDS`: runs seeds of chaos, and writes a report in `target/chaos`. `scripts/guests/run` starts it
+//! with `guests`.
+#![expect(clippy::disallowed_methods, clippy::print_stdout, reason = "writes and prints a report")]
+
+use std::fs;
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use smartnode_tests::chaos::guests::Guests;
+use smartnode_tests::chaos::hosts::HOSTS;
+use smartnode_tests::chaos::namespaces::Namespaces;
+use smartnode_tests::chaos::{self, Run, page};
+use smartnode_tests::project::root;
+
+fn in_namespaces(seed: u64, length: Duration) -> Run {
+    let hosts = Namespaces::form();
+    let run = || {
+        hosts.enter();
+        chaos::run(&hosts, seed, length)
+    };
+    let run = std::thread::scope(|scope| scope.spawn(run).join()).expect("a run comes to its end");
+    for at in (0..HOSTS).filter(|_| !run.is_clean()) {
+        let _ = fs::write(root().join(format!("target/chaos/{seed}-n{}.log", at + 1)), hosts.cluster().log(at));
+    }
+    run
+}
+
+/// Has the story that has started this program make new guests, and keep their logs.
+fn on_new_guests(seed: u64, length: Duration) -> Run {
+    let story = |line: &str| Command::new("bash").args(["-ec", line]).status().is_ok_and(|status| status.success());
+    assert!(story("form_packaged"), "the guests form no cluster");
+    let run = chaos::run(&Guests, seed, length);
+    story(&format!("keep_logs chaos-{seed}; discard"));
+    run
+}
+
+fn main() -> anyhow::Result<ExitCode> {
+    let on_guests = std::env::args().nth(1).is_some_and(|word| word == "guests");
+    let numbers: Result<Vec<u64>, _> =
+        std::env::args().skip(1 + usize::from(on_guests)).map(|word| word.parse()).collect();
+    let Ok(&[from, seeds, seconds]) = numbers.as_deref() else { anyhow::bail!("usage: chaos FROM SEEDS SECONDS") };
+    anyhow::ensure!(nix::unistd::geteuid().is_root(), "the hosts are network namespaces: run this as root");
+    smartnode_tests::poll::end_on_interrupt()?;
+    let (report, mut runs) =
+        (root().join(if on_guests { "target/chaos/guests.html" } else { "target/chaos/report.html" }), Vec::new());
+    fs::create_dir_all(root().join("target/chaos"))?;
+    for seed in (from..from + seeds).take_while(|_| !smartnode_tests::poll::ended()) {
+        let run = if on_guests { on_new_guests } else { in_namespaces }(seed, Duration::from_secs(seconds));
+        let faults = run.spans.iter().filter(|span| span.lane.starts_with("faults")).map(|span| span.words.as_str());
+        println!("seed {seed}: {}", faults.collect::<Vec<_>>().join(", "));
+        for (what, found) in &run.checks {
+            let (result, words) = found.as_ref().map_or_else(|words| ("FAILED", words), |words| ("holds ", words));
+            println!("  {result} {what}: {words}");
+        }
+        runs.push(run);
+        fs::write(&report, page::of(&runs))?;
+    }
+    println!(
+        "{} of {} seeds are clean: {}",
+        runs.iter().filter(|run| run.is_clean()).count(),
+        runs.len(),
+        report.display()
+    );
+    Ok(ExitCode::from(u8::from(!runs.iter().all(Run::is_clean))))
+}

@@ -1,0 +1,68 @@
+//! Chaos on real processes: a seed gives a schedule of faults, while clients write, move, scale, update and read. Afterwards the
+//! cluster has to converge, and to have kept its promises. `make chaos` runs it, and docs/simulator.md describes it.
+
+mod clients;
+pub mod guests;
+pub mod hosts;
+pub mod namespaces;
+pub mod page;
+mod schedule;
+mod verdict;
+mod workload;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use self::clients::Clients;
+use self::hosts::Hosts;
+pub use self::page::Run;
+use self::page::Span;
+use self::schedule::Fault;
+use crate::poll;
+
+/// Runs one seed on a cluster that is formed. The calling thread is in the network of its hosts.
+pub fn run(hosts: &dyn Hosts, seed: u64, length: Duration) -> Run {
+    let faults = schedule::of(seed, length, hosts.kinds(), hosts.slowness());
+    let clients = Clients::new(hosts);
+    let checks = std::thread::scope(|scope| {
+        scope.spawn(|| clients.witness());
+        let story = catch_unwind(AssertUnwindSafe(|| {
+            workload::create(hosts, clients.witness_address());
+            let events = hosts.cli(0, &["events", "-o", "name"]).ok().stdout;
+            clients.begin(scope, seed);
+            std::thread::scope(|scope| {
+                for host in 0..hosts::HOSTS {
+                    // One after the other: a host may take long to boot.
+                    let (own, clients) = (faults.iter().filter(move |fault| fault.host == host), &clients);
+                    scope.spawn(move || own.for_each(|fault| strike(hosts, clients, fault)));
+                }
+            });
+            clients.rest();
+            verdict::checks(hosts, &clients, events.lines().last().unwrap_or_default())
+        }));
+        clients.end();
+        story.unwrap_or_else(|panic| {
+            let words = panic.downcast_ref::<String>().cloned().unwrap_or_else(|| "see the output".to_owned());
+            vec![("the run came to its end", Err(words))]
+        })
+    });
+    Run { seed, spans: clients.spans(), checks }
+}
+
+fn strike(hosts: &dyn Hosts, clients: &Clients<'_>, fault: &Fault) {
+    let wait = |until: Duration| {
+        poll::until("its time has come", 2 * until + Duration::from_secs(1), || (clients.now() >= until).then_some(()))
+    };
+    wait(fault.from);
+    let from = clients.now();
+    hosts::strike(hosts, fault.kind, fault.host, fault.until - fault.from);
+    wait(from + (fault.until - fault.from));
+    hosts::mend(hosts, fault.kind, fault.host);
+    clients.note(Span {
+        lane: format!("faults of n{}", fault.host + 1),
+        from,
+        until: clients.now(),
+        words: fault.kind.words().into(),
+        is_bad: true,
+    });
+}

@@ -1,0 +1,153 @@
+//! Hosts for chaos that are network namespaces of this kernel, each with a file system of its own. A power cut kills all their
+//! processes, and loses nothing that is in the kernel's memory.
+#![expect(clippy::disallowed_methods, reason = "gives hosts their disks and clocks")]
+
+use std::fs;
+use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Stdio;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+
+use super::hosts::{HOSTS, Hosts, Kind};
+use crate::routers::shell;
+use crate::{Cluster, Reply, poll, smartnode};
+
+const KINDS: &[Kind] = &[
+    Kind::Cut,
+    Kind::Deaf,
+    Kind::HalfCut,
+    Kind::Flapping,
+    Kind::Loss,
+    Kind::Delay,
+    Kind::Kill,
+    Kind::Pause,
+    Kind::PowerCut,
+    Kind::PowerCut,
+    Kind::FullDisk,
+    Kind::SlowDisk,
+    Kind::Clock,
+    Kind::Upgrade,
+];
+
+/// Three of them.
+pub struct Namespaces(Mutex<Cluster>);
+
+impl Namespaces {
+    /// Forms their cluster.
+    pub fn form() -> Self {
+        let hosts = Namespaces(Mutex::new(Cluster::hosts(HOSTS, "chaos")));
+        for at in 0..HOSTS {
+            let (_, data) = hosts.places(at);
+            shell(&format!("truncate -s 4G {data}.disk; mkfs.ext4 -q {data}.disk; mount -o loop {data}.disk {data}"));
+            shell(&format!("rmdir {data}/lost+found; chmod 700 {data}"));
+        }
+        hosts.cluster().form();
+        hosts
+    }
+
+    /// The cluster, while nothing else uses it.
+    pub fn cluster(&self) -> MutexGuard<'_, Cluster> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Enters the network between the hosts, for the rest of this thread's life.
+    ///
+    /// # Panics
+    /// When that is refused.
+    pub fn enter(&self) {
+        let network = fs::File::open(format!("/run/netns/{}", self.cluster().lab.switch())).expect("the switch");
+        nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET).expect("root enters it");
+    }
+}
+
+impl Drop for Namespaces {
+    fn drop(&mut self) {
+        let disks: Vec<String> = (0..HOSTS).map(|at| self.places(at).1).collect();
+        self.cluster().lab.tear_down();
+        disks.iter().for_each(|disk| _ = nix::mount::umount2(disk.as_str(), nix::mount::MntFlags::MNT_DETACH));
+    }
+}
+
+impl Hosts for Namespaces {
+    fn kinds(&self) -> &'static [Kind] {
+        KINDS
+    }
+
+    fn slowness(&self) -> u32 {
+        1
+    }
+
+    fn address(&self, at: usize) -> IpAddr {
+        self.cluster().lab.host(at).address
+    }
+
+    fn outside(&self) -> IpAddr {
+        [10, 77, 0, 254].into()
+    }
+
+    fn places(&self, at: usize) -> (&'static str, String) {
+        ("eth0", self.cluster().lab.host(at).data_dir.display().to_string())
+    }
+
+    fn cli(&self, at: usize, arguments: &[&str]) -> Reply {
+        let mut command = self.cluster().lab.client(at, arguments);
+        Reply::of(&command.stdin(Stdio::null()).output().expect("the CLI runs"))
+    }
+
+    fn get(&self, at: usize, path: &str) -> Option<(u16, serde_json::Value)> {
+        let socket = self.cluster().lab.host(at).admin_socket();
+        let answer = crate::http::try_ask(&socket, "GET", path, &[], "").ok()?;
+        Some((answer.status, serde_json::from_str(&answer.body).ok()?))
+    }
+
+    fn shell(&self, at: usize, script: &str) -> Reply {
+        let mut command = self.cluster().command_on(at, "sh");
+        Reply::of(&command.args(["-c", script]).output().expect("a shell runs"))
+    }
+
+    fn strike(&self, kind: Kind, at: usize) {
+        let mut cluster = self.cluster();
+        match kind {
+            Kind::Pause => cluster.lab.signal_daemon(at, Signal::SIGSTOP),
+            Kind::PowerCut => cluster.kill_host(at),
+            Kind::Upgrade => cluster.lab.signal_daemon(at, Signal::SIGTERM),
+            // All hosts have one clock, so a daemon is started with its own.
+            Kind::Clock => {
+                let variables =
+                    cluster.clock_ahead(3_600).map(|(name, value)| format!("{}={}", name.display(), value.display()));
+                let program = cluster.path(&format!("ahead-{at}"));
+                fs::write(
+                    &program,
+                    format!("#!/bin/sh\n{} exec {} \"$@\"\n", variables.join(" "), smartnode().display()),
+                )
+                .expect("a file");
+                fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("a program");
+                cluster.kill_daemon(at);
+                cluster.lab.host_mut(at).program = program;
+                cluster.start(at);
+                cluster.lab.host_mut(at).program = smartnode();
+            }
+            _ => cluster.kill_daemon(at),
+        }
+    }
+
+    fn mend(&self, kind: Kind, at: usize) {
+        match kind {
+            Kind::Pause => return self.cluster().lab.signal_daemon(at, Signal::SIGCONT),
+            Kind::Upgrade => {
+                let has_ended = || {
+                    let mut cluster = self.cluster();
+                    (cluster.lab.daemon_pid(at).is_none() || cluster.lab.daemon_ended(at).is_some()).then_some(())
+                };
+                poll::until("a daemon ends by SIGTERM", Duration::from_secs(90), has_ended);
+            }
+            _ => {}
+        }
+        let mut cluster = self.cluster();
+        cluster.kill_daemon(at);
+        cluster.start(at);
+    }
+}

@@ -1,0 +1,99 @@
+//! The report of chaos: one page with the timeline and the checks of each seed. Pure.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::time::Duration;
+
+/// What must hold, with what was found.
+pub type Check = (&'static str, Result<String, String>);
+
+/// A stretch of a timeline.
+#[derive(Debug, Clone)]
+pub struct Span {
+    /// Its row.
+    pub lane: String,
+    /// Its beginning, since the clients began.
+    pub from: Duration,
+    /// Its end.
+    pub until: Duration,
+    /// What was then.
+    pub words: String,
+    /// It is a fault or an outage.
+    pub is_bad: bool,
+}
+
+/// One seed.
+#[derive(Debug)]
+pub struct Run {
+    /// The seed.
+    pub seed: u64,
+    /// Its timeline.
+    pub spans: Vec<Span>,
+    /// Its checks.
+    pub checks: Vec<Check>,
+}
+
+impl Run {
+    /// Whether all checks have passed.
+    pub fn is_clean(&self) -> bool {
+        self.checks.iter().all(|(_, found)| found.is_ok())
+    }
+}
+
+const STYLE: &str = "body { font: 14px system-ui, sans-serif; margin: 2em; color: #1b1d21 } table { border-collapse: collapse }
+td, th { padding: 3px 12px 3px 0; text-align: left; vertical-align: top } .lanes { width: 100% } .lanes th { width: 11em; font-weight: 400 }
+.lanes td { position: relative; height: 20px; background: #f3f4f6; border-bottom: 3px solid white } .failed { color: #b3261e; font-weight: 600 }
+.lanes span { position: absolute; top: 0; bottom: 0; min-width: 2px; box-sizing: border-box; padding-top: 5px; overflow: hidden; white-space: nowrap;
+text-indent: 3px; font-size: 12px; background: #cfe3f7; border-left: 1px solid #56718c } .lanes .bad { background: #f7c9c4; border-color: #b3261e }
+.lanes .tick { background: none; overflow: visible }";
+
+fn text(words: &str) -> String {
+    words.replace('&', "&amp;").replace('<', "&lt;").replace('"', "&quot;")
+}
+
+/// The page.
+pub fn of(runs: &[Run]) -> String {
+    let clean = runs.iter().filter(|run| run.is_clean()).count();
+    let mut page = format!(
+        "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>Chaos</title><style>{STYLE}</style>\n"
+    );
+    let _ = writeln!(page, "<h1>Chaos: {clean} of {} seeds are clean</h1>", runs.len());
+    for run in runs {
+        let _ = writeln!(page, "<h2>Seed {}</h2>\n{}<table>", run.seed, timeline(&run.spans));
+        for (what, found) in &run.checks {
+            let (result, words) = found.as_ref().map_or_else(|words| ("failed", words), |words| ("holds", words));
+            let _ = writeln!(page, "<tr><td class=\"{result}\">{result}<td>{what}<td>{}", text(words));
+        }
+        page += "</table>\n";
+    }
+    page
+}
+
+fn timeline(spans: &[Span]) -> String {
+    let end = spans.iter().map(|span| span.until.as_secs() + 1).max().unwrap_or(1);
+    let share = |time: Duration| 100.0 * time.as_secs_f64() / end as f64;
+    let mut table = "<table class=\"lanes\"><tr><th>seconds<td>".to_owned();
+    for second in (0..end).step_by(10 * end.div_ceil(200) as usize) {
+        let _ = write!(
+            table,
+            "<span class=\"tick\" style=\"left: {:.2}%\">{second}</span>",
+            share(Duration::from_secs(second))
+        );
+    }
+    let order = |lane: &str| {
+        ["faults", "leader", "machine", "changes"].iter().position(|first| lane.starts_with(first)).unwrap_or(9)
+    };
+    for (_, lane) in spans.iter().map(|span| (order(&span.lane), &span.lane)).collect::<BTreeSet<_>>() {
+        let _ = write!(table, "\n<tr><th>{}<td>", text(lane));
+        for span in spans.iter().filter(|span| span.lane == *lane) {
+            let (class, words, length) =
+                (if span.is_bad { "bad" } else { "" }, text(&span.words), span.until - span.from);
+            let place = format!("left: {:.2}%; width: {:.2}%", share(span.from), share(length));
+            let _ = write!(
+                table,
+                "<span class=\"{class}\" style=\"{place}\" title=\"{words}, {length:.1?}\">{words}</span>"
+            );
+        }
+    }
+    table + "</table>\n"
+}

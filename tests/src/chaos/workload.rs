@@ -1,0 +1,55 @@
+//! The machines that run under chaos.
+
+use std::net::SocketAddr;
+
+use super::hosts::Hosts;
+use crate::tenants::words;
+
+/// Machines that keep a journal on a volume, with their published ports. The first has no copy and waits for its host, so it loses
+/// nothing. The second goes on with a copy.
+pub const JOURNALS: [(&str, u16); 2] = [("single", 7_001), ("copied", 7_002)];
+/// The published port of the service.
+pub const WEB_PORT: u16 = 7_003;
+/// Machines that never run twice.
+pub const EXCLUSIVE: [&str; 3] = ["single", "copied", "alone"];
+
+/// The program of all machines. Its arguments are its name, and the witness's address and port.
+///
+/// It tells the witness its name and a number of its run, 20 times a second, and who has sent it a datagram. It appends what it
+/// gets at port 80 to its journal, and answers when that is on the disk; `all` gets the whole journal. A machine that is not
+/// exclusive sends its name to all addresses that the others may have.
+const PROGRAM: &str = r#"($name, $ip, $port) = @ARGV; $run = int(rand(1e9)); $SIG{PIPE} = "IGNORE";
+sub place { pack("SnC4x8", 2, $_[1], split(/\./, $_[0])) }
+socket(U, 2, 2, 0); setsockopt(U, 1, 6, 1); bind(U, place("0.0.0.0", 9));
+if (!fork) { while (1) { send(U, "runs $name $run", 0, place($ip, $port)); select(undef, undef, undef, 0.05) } }
+if (!fork) { while (1) { send(U, "hears $name $said", 0, place($ip, $port)) if recv(U, $said, 99, 0) } }
+if ($name =~ /web|spy/ && !fork) { while (1) { send(U, $name, 64, place($_, 9)) for "255.255.255.255", map { "10.9.0.$_" } 2 .. 12; sleep 1 } }
+sysopen(J, "/data/journal", 0x1441) or $name !~ /single|copied/ or die "journal: $!";
+socket(S, 2, 1, 0); setsockopt(S, 1, 2, 1); bind(S, place("0.0.0.0", 80)) or die; listen(S, 99);
+while (1) { accept(C, S) or next; setsockopt(C, 1, 20, pack("qq", 2, 0)); $line = ""; sysread(C, $line, 99);
+    if ($line eq "all\n") { open(A, "/data/journal"); print C <A>, "end\n" }
+    elsif ($line =~ /^\d+\n$/) { print C $line if $name eq "web" || syswrite(J, $line) == length $line } close C }"#;
+
+/// Creates them.
+pub fn create(hosts: &dyn Hosts, witness: SocketAddr) {
+    let (ip, port) = (witness.ip().to_string(), witness.port().to_string());
+    let say = |line: &str| hosts.cli(0, &words(line)).ok();
+    let start = |name: &str, line: &str| {
+        let line = format!(
+            "{line} --image perl --network lan --cpu 0.05 --stop-timeout 1s --wait --timeout 5m -- /usr/bin/perl -e"
+        );
+        hosts.cli(0, &[&words(&line)[..], &[PROGRAM, name, &ip, &port]].concat()).ok();
+    };
+    say(&format!("tenant create other --reach {ip}/32"));
+    for tenant in ["default", "other"] {
+        say(&format!("--tenant {tenant} image from-host perl /usr/bin/perl"));
+        say(&format!("--tenant {tenant} network create lan --subnet 10.9.0.0/24"));
+    }
+    for ((name, port), copies) in JOURNALS.into_iter().zip(0..) {
+        say(&format!("volume create {name} --size 32MiB --copies {copies} --every 1s"));
+        start(name, &format!("machine create {name} -v {name}:/data -p {port}:80"));
+    }
+    start("alone", "machine create alone --exclusive");
+    start("web", &format!("service create web --replicas 2 -p {WEB_PORT}:80"));
+    start("spy", "--tenant other service create spy --every-node");
+}
