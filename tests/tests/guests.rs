@@ -175,6 +175,7 @@ fn its_destination_fails_after_the_switch(cluster: &Cluster, at: usize, line: &s
     let id = cluster.inspect(0, "db").unwrap()["id"].as_str().unwrap().to_owned();
     let directory = cluster.lab.host(at).data_dir.join("machines").join(id);
     poll::until("nothing of the last move is left", BOOT, || (!directory.exists()).then_some(()));
+    assert_eq!(cluster.get(0, "/v1/disks").unwrap()["items"], Value::Array(vec![]));
     let moving = cluster.lab.client(0, &words(line)).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     poll::until("a monitor waits", BOOT, || fs::write(directory.join("volumes"), "").ok());
     Reply::of(&moving.wait_with_output().unwrap()).expect_failure("it did not start at the new place");

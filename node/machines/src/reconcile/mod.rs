@@ -334,6 +334,10 @@ fn foreign(facts: &Facts<'_>, record: &MachineRecord, placement: &Placement, loc
         return Some(Action::Stop(id));
     }
     match placement.previous {
+        // It has waited for a guest in vain, and has nothing of it.
+        _ if record.spec.options.is_vm() && local.epoch == AWAITING && local.limits.is_some() => {
+            Some(Action::Discard(id))
+        }
         // The new owner has not confirmed that it runs: the disk here may still be the only good one.
         Some(previous) if previous.node == facts.me && !placement.confirmed && !placement.fresh => None,
         _ if record.desired == Desired::Deleted => Some(Action::Discard(id)),
