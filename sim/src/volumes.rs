@@ -126,7 +126,9 @@ impl Vaults {
     pub fn rot(&self, node: NodeId) {
         let mut all = self.hold();
         let here = all.disks.get(&node).into_iter().flatten();
-        let copies = here.filter(|(volume, lying)| lying.stamp.is_some() && all.is_good_elsewhere(**volume, node));
+        // At its home a volume keeps the stamp of an earlier epoch until a machine attaches it.
+        let is_copy = |lying: &StoredVolume| lying.stamp.is_some_and(|stamp| stamp.epoch == lying.epoch);
+        let copies = here.filter(|(volume, lying)| is_copy(lying) && all.is_good_elsewhere(**volume, node));
         let copies: Vec<VolumeId> = copies.map(|(volume, _)| *volume).collect();
         for (volume, damage) in copies.into_iter().zip([Damage::CutOff, Damage::Changed].into_iter().cycle()) {
             all.damage(node, volume, Some(damage));
