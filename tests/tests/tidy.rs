@@ -172,7 +172,7 @@ fn packages_depend_in_one_direction() {
         ("node", "fabric runtime vm daemon cli"),
         (
             "sim",
-            "fabric raft-store netvirt runtime storage api outward settings member machines traffic backend daemon",
+            "fabric raft-store netvirt runtime storage vm api outward settings member machines traffic backend daemon",
         ),
         ("tests", "fabric raft-store netvirt lab cli"),
     ];
