@@ -234,6 +234,8 @@ impl StatusLine {
         let held = self.frozen.by_lease || self.frozen.by_order;
         match self.state {
             MachineState::Running | MachineState::Restarting | MachineState::Preparing if held => MachineState::Frozen,
+            // It is started again with the next lease, so those who wait for it must not give up.
+            MachineState::Failed if self.lease_over => MachineState::Stopped,
             state => state,
         }
     }

@@ -182,6 +182,7 @@ async fn without_a_lease_nothing_exclusive_starts() {
     let mut launch = exclusive(&world, Duration::from_millis(100));
     let error = world.runtime.start(&launch).await.unwrap_err();
     assert!(error.to_string().contains("lease is over"), "{error}");
+    assert_eq!(world.runtime.status(launch.id).await.unwrap().state, MachineState::Stopped, "it has not failed");
     launch.lease_deadline = None;
     assert!(matches!(world.runtime.start(&launch).await, Err(RuntimeError::Start { .. })));
     launch.spec.exclusive = false;
