@@ -30,10 +30,10 @@ form_packaged() {
   for n in 2 3; do
     on "$n" "$join --quiet --timeout 10m --name n$n --detach"
   done
-  on 1 "$smartnode status --wait-tolerance 1" > /dev/null
   for n in 1 2 3; do
-    on "$n" 'systemctl --quiet is-active smartnode && sync' || fail "n$n does not run under systemd"
+    on "$n" "$smartnode stop && systemctl start smartnode && sync"
   done
+  on 1 "$smartnode status --wait-tolerance 1" > /dev/null
 }
 install_package() { on "$1" 'tar --extract --file=/dev/vdb --directory=/root smartnode.deb && dpkg --install /root/smartnode.deb > /dev/null'; }
 
@@ -260,7 +260,8 @@ story_walls() {
 perl_in() { on 1 "timeout 300 smartnode --tenant $1 machine exec walls -- /usr/bin/perl -e '$2'"; }
 pid_of_walls() { on 1 "smartnode machine inspect walls --output json | grep '\"pid\"'"; }
 
-# Docker and firewalld come to a host that has machines. Both drop what is forwarded.
+# Docker and firewalld come to a host that has machines. Both drop what is forwarded: the node opens Docker's rules by itself, and
+# `doctor` names the command for firewalld's.
 story_neighbours() {
   local name flags
   on 1 "$smartnode image from-host perl /usr/bin/perl /bin/sh" > /dev/null
@@ -271,18 +272,21 @@ story_neighbours() {
   # shellcheck disable=SC2064 # the server of now
   trap "kill $!" EXIT
   on 2 'firewall-offline-cmd --add-port=7420/udp --add-port=8080/tcp > /dev/null && systemctl start firewalld && systemctl start docker'
+  # As Docker does where it starts before the node.
+  on 2 iptables --policy FORWARD DROP
+  on 2 'smartnode doctor | sed -n "s/^warning  *firewall .*Next: firewall-cmd/firewall-cmd/p" | sh -e' > /dev/null
   on 2 "$smartnode image export perl /root/perl.tar && docker load --quiet --input /root/perl.tar" > /dev/null
   name="$(on 2 docker images --quiet)"
   for _ in 'at their start' 'after a reload'; do
     eventually 300 "a machine reaches one of another host" from_near far
     eventually 300 "it reaches the outside" from_near 10.77.0.1
     eventually 300 "its port is published" perl -e "$caller" 10.77.0.12 8080
-    eventually 300 "a container of Docker reaches the outside" on 2 "docker run --rm $name /usr/bin/perl -e '$caller' 10.77.0.1 80"
+    eventually 300 "a container of Docker reaches the outside" on 2 "docker run --rm --security-opt apparmor=unconfined $name /usr/bin/perl -e '$caller' 10.77.0.1 80"
     on 2 firewall-cmd --quiet --reload
   done
-  on 2 'smartnode doctor | grep -i firewall' >&2
+  on 2 'smartnode doctor | grep "^ok  *firewall"' >&2
   on 1 "$smartnode machine delete near far --yes" > /dev/null
-  on 2 systemctl stop docker.socket docker firewalld
+  on 2 'systemctl stop docker.socket docker firewalld; iptables --policy FORWARD ACCEPT'
 }
 greeter='socket(S, 2, 1, 0); bind(S, pack("Sna12", 2, 80, "")) or die; listen(S, 9); print(C "hello"), close C while accept(C, S)'
 # shellcheck disable=SC2016 # perl expands them
