@@ -126,7 +126,6 @@ async fn run_node(options: NodeOptions, start: Start) -> Result<(), CliError> {
     let context = node.context().clone();
     tracing::info!(node = %context.cluster.name, id = %context.cluster.me.short(), address = %context.cluster.advertise, "ready");
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
-    tokio::spawn(hand_over::reopen(context.cluster.clone()));
     let (acme, trusted) = (options.acme.clone(), options.trusted_proxies.clone());
     let door = smartnode_traffic::door::driver::start(node.traffic(), options.front_door, acme, trusted);
     let ended = until_told(&context, &backend, options.reboot_absence).await;
@@ -230,6 +229,7 @@ async fn until_told(
 ) -> Result<EndReason, CliError> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let watchdog = watchdog(context.clone());
+    let reopening = hand_over::reopen(context.cluster.clone());
     let shutdown = tokio::select! {
         biased;
         other = context.cluster.lives.replaced() => return Ok(EndReason::Cloned(other.address)),
@@ -251,13 +251,19 @@ async fn until_told(
     tokio::select! {
         biased;
         () = context.cluster.shutdown.cancelled() => {}
-        () = prepare_for(shutdown, context, backend, reboot_absence) => {}
+        () = prepare_for(shutdown, context, backend, reboot_absence, reopening) => {}
     }
     Ok(EndReason::Told)
 }
 
 /// Prepares the machines of this node for the absence of its daemon or host.
-async fn prepare_for(shutdown: Shutdown, context: &Context, backend: &NodeBackend, reboot_absence: Duration) {
+async fn prepare_for(
+    shutdown: Shutdown,
+    context: &Context,
+    backend: &NodeBackend,
+    reboot_absence: Duration,
+    reopening: hand_over::Reopening,
+) {
     match shutdown {
         Shutdown::Daemon => {
             tracing::info!("told to stop; machines go on");
@@ -269,7 +275,7 @@ async fn prepare_for(shutdown: Shutdown, context: &Context, backend: &NodeBacken
             hand_over::hold_all(context);
             announce(context, reboot_absence, ANNOUNCED_REBOOT).await;
         }
-        Shutdown::PowerOff => hand_over::hand_over(context, backend).await,
+        Shutdown::PowerOff => hand_over::hand_over(context, backend, reopening).await,
     }
 }
 

@@ -22,6 +22,7 @@ use smartnode_member::cluster::Cluster;
 use smartnode_runtime::RuntimeError;
 use smartnode_storage::transfer::limits::FLUSH_MAX;
 use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::GRACE;
 
@@ -75,10 +76,10 @@ fn ask_for_time() {
 }
 
 /// Hands over as many machines as possible, and stops all others.
-pub async fn hand_over(context: &Context, backend: &NodeBackend) {
+pub async fn hand_over(context: &Context, backend: &NodeBackend, reopening: Reopening) {
     ask_for_time();
     let cluster = &context.cluster;
-    let closed = timeout(CLOSING, close(cluster)).await;
+    let closed = timeout(CLOSING, close(cluster, reopening)).await;
     let is_closed = matches!(closed, Ok(Ok(())));
     if is_closed {
         move_away(context, backend).await;
@@ -95,7 +96,9 @@ pub async fn hand_over(context: &Context, backend: &NodeBackend) {
 }
 
 /// Closes this node for new machines, unless an operator has done so.
-async fn close(cluster: &Cluster) -> Result<(), Refusal> {
+async fn close(cluster: &Cluster, reopening: Reopening) -> Result<(), Refusal> {
+    // Right after a start that may be under way, and would take this closing for the one of the last power-off.
+    let _ = reopening.0.await;
     cluster.ledger.linearizable().await?;
     let is_open = |node: &NodeRecord| !node.cordoned && !node.draining;
     match cluster.ledger.read(|state| state.nodes.get(&cluster.me).is_some_and(is_open)) {
@@ -110,8 +113,15 @@ async fn set_draining(cluster: &Cluster, draining: bool) -> Result<(), Refusal> 
     cluster.submit(update).await.map(drop)
 }
 
-/// Takes new machines again after a power-off. Returns when that is settled, or the node stops.
-pub async fn reopen(cluster: Cluster) {
+/// The task of [`reopen`].
+pub struct Reopening(AbortOnDropHandle<()>);
+
+/// Takes new machines again after a power-off. The task ends when that is settled, or the node stops.
+pub fn reopen(cluster: Cluster) -> Reopening {
+    Reopening(AbortOnDropHandle::new(tokio::spawn(keep_trying_to_reopen(cluster))))
+}
+
+async fn keep_trying_to_reopen(cluster: Cluster) {
     while let Err(refusal) = try_reopen(&cluster).await {
         tracing::debug!(reason = %refusal, "whether this node takes new machines is not settled yet");
         tokio::select! {
