@@ -140,8 +140,8 @@ pub fn story(voice: &Voice) -> Result<Vec<Row>> {
     ensure!(cluster.cli(0, &words("door list -o name")).stdout.contains("db.example.org"), "its domain is gone");
     row.ours = beside.iter().map(|p99| p99 / alone[ROUNDS[0] / 2]).collect();
     row.note(format!(
-        "100 transactions a second, alone with a p99 of {:.1} ms. Three nodes and both tenants' clients share this host; one node is drained. The \
-         database keeps its process, its domain and its secret",
+        "100 transactions a second, alone with a p99 of {:.1} ms. Three nodes and both tenants' clients share this host, so the database \
+         competes with what the other nodes run, too. One node is drained. The database keeps its process, its domain and its secret",
         alone[ROUNDS[0] / 2]
     ));
     Ok(vec![row])

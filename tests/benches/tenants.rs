@@ -76,6 +76,7 @@ pub fn deployments(voice: &Voice) -> Result<Vec<Row>> {
     up.note("three nodes; the services of the other projects have no machines");
     let what = "`app deploy` of a new version, until it answers and the old one has gone";
     let mut deploy = Row::new("app-deploy", what, "ms", &[Aim::at_most(Statistic::Median, 1_000.0)]);
+    deploy.note("a second of this is the time for which the new version must stay ready before the old one is stopped");
     let cluster = Cluster::of(3, "bup");
     cluster.pack(0);
     let (path, app) = (cluster.path("compose.yaml").display().to_string(), cluster.path("app").display().to_string());
