@@ -125,7 +125,10 @@ pub fn story(voice: &Voice) -> Result<Vec<Row>> {
         let round = |number| {
             let drain = (number == ROUNDS[1] / 2)
                 .then(|| cluster.lab.client(0, &words("node drain n3 --wait --timeout 4m")).output());
-            ensure!(drain.transpose()?.is_none_or(|drain| drain.status.success()), "the operator cannot drain a node");
+            if let Some(drain) = drain.transpose()? {
+                let said = String::from_utf8_lossy(&drain.stderr);
+                ensure!(drain.status.success(), "the operator cannot drain a node: {said}");
+            }
             minute(cluster).inspect(|p99| voice.say(&format!("{p99:.1} ms, alone {alone:.1?} ms")))
         };
         let rounds = (0..ROUNDS[1]).map(round).collect::<Result<Vec<_>>>();
