@@ -97,7 +97,7 @@ pub async fn hand_over(context: &Context, backend: &NodeBackend, reopening: Reop
 
 /// Closes this node for new machines, unless an operator has done so.
 async fn close(cluster: &Cluster, reopening: Reopening) -> Result<(), Refusal> {
-    // Right after a start that may be under way, and would take this closing for the one of the last power-off.
+    // Shortly after a start, the reopening may still be running, and would undo this closing.
     let _ = reopening.0.await;
     cluster.ledger.linearizable().await?;
     let is_open = |node: &NodeRecord| !node.cordoned && !node.draining;
