@@ -30,7 +30,7 @@ fn a_service_behind_nginx_is_updated_twenty_times_under_requests() {
     let path = cluster.path("compose.yaml").display().to_string();
     let write = |version: u32| {
         // Like most programs, it does not listen at once. It has no health check.
-        let run = format!("sleep 0.2; exec {program} counter-server --port 80 --file /count");
+        let run = format!("sleep 0.2; exec {program} counter-server --port 80 --file /dev/shm/count");
         let web = json!({ "image": "site", "command": ["/bin/sh", "-c", run], "environment": { "VERSION": version } });
         let nginx = json!({ "image": "site", "command": [NGINX, "-e", "stderr", "-c", "/conf"], "configs": ["conf"],
                             "ports": ["8080:80"], "depends_on": ["web"] });

@@ -44,7 +44,7 @@ fn serve(cluster: &Cluster) -> Value {
     cluster.cli(0, &client).ok();
     let policy = ["--replicas", "2", "--label", "aliases=shop", "--update-monitor", "1s", "--update-drain", "2s"];
     let echo = format!("ECHO={ECHO}");
-    let run = format!("/usr/bin/perl -e \"$ECHO\" & exec {program} counter-server --port 80 --file /count");
+    let run = format!("/usr/bin/perl -e \"$ECHO\" & exec {program} counter-server --port 80 --file /dev/shm/count");
     let command = ["-e", &echo, "--", "/bin/sh", "-c", &run];
     cluster.cli(0, &[&["service", "create", "web"][..], &of_all, &policy, &command].concat()).ok().json()
 }

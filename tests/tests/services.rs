@@ -52,7 +52,7 @@ fn a_service_stays_as_wanted_through_updates_and_the_end_of_a_node() {
 
     let head = ["service", "create", "web", "--replicas", "3", "--publish", "8080:80"];
     let policy = ["--update-monitor", "1s", "--update-drain", "2s", "--wait", "--timeout", "90s", "-o", "json"];
-    let rest = ["--", &program, "counter-server", "--port", "80", "--file", "/count"];
+    let rest = ["--", &program, "counter-server", "--port", "80", "--file", "/dev/shm/count"];
     let made = cluster.cli(0, &[&head[..], &image, &policy, &rest].concat()).ok().json();
     assert_eq!(nodes(&made), ["n1", "n2", "n3"], "{made}");
     let same = |kind, name| cluster.cli(0, &[kind, "create", name, "--image", "counter"]);
@@ -72,7 +72,7 @@ fn a_service_stays_as_wanted_through_updates_and_the_end_of_a_node() {
     let ask = format!("{program} --admin ${{SMARTNODE_SERVICE%/v1/*}} --token-file /run/secrets/smartnode-token");
     // The service counts each read of its metric as a request.
     let scale = "service scale own=2..3 --metric requests=1";
-    let script = format!("{ask} {scale}; exec {program} counter-server --port 80 --file /count");
+    let script = format!("{ask} {scale}; exec {program} counter-server --port 80 --file /dev/shm/count");
     cluster.cli(0, &["service", "create", "own", "--api", "--image", "counter", "--", "/bin/sh", "-c", &script]).ok();
     let has_grown = |ready: u64| service(&cluster, "own").filter(|own| own["ready"].as_u64() >= Some(ready));
     poll::until("a service has scaled itself", PATIENCE, || has_grown(2));

@@ -10,10 +10,13 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
-/// Time-out for a client's request. Other clients wait meanwhile.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
+/// Clients that are served at a time.
+const CLIENTS_MAX: usize = 16;
+/// Time-out for a client's request. A node that forwards it may pause between the connection and the first byte.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most bytes of a request's head.
 const HEAD_BYTES_MAX: usize = 4096;
 /// Width of the number in its file. It is constant, so that each write replaces the previous number.
@@ -24,20 +27,36 @@ const DIGITS: usize = 20;
 /// # Errors
 /// When the port or the file cannot be used.
 pub fn serve(port: u16, file: &Path) -> io::Result<()> {
-    let (file, mut count) = open(file)?;
+    let counter = Arc::new(Mutex::new(open(file)?));
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?;
+    let (ended, end) = mpsc::channel();
+    for _ in 0..CLIENTS_MAX {
+        let (listener, counter, ended) = (listener.try_clone()?, counter.clone(), ended.clone());
+        std::thread::Builder::new().spawn(move || ended.send(serve_in_turn(&listener, &counter)))?;
+    }
+    end.recv().map_err(io::Error::other)?
+}
+
+fn serve_in_turn(listener: &TcpListener, counter: &Mutex<(File, u64)>) -> io::Result<()> {
     let host = nix::unistd::gethostname()?.to_string_lossy().into_owned();
     for stream in listener.incoming() {
         // A client that disconnects is no reason to end, but a failing disk is.
         let Ok(mut stream) = stream else { continue };
         let Ok(is_metrics) = request(&mut stream) else { continue };
-        count += 1;
-        file.write_all_at(format!("{count:0DIGITS$}").as_bytes(), 0)?;
-        file.sync_data()?;
+        let count = next(counter)?;
         let text = if is_metrics { format!("requests {count}\n") } else { format!("{count} {host}\n") };
         let _ = answer(&mut stream, &text);
     }
     Ok(())
+}
+
+/// The next number, once it is on disk.
+fn next(counter: &Mutex<(File, u64)>) -> io::Result<u64> {
+    let (file, count) = &mut *counter.lock().unwrap_or_else(PoisonError::into_inner);
+    *count += 1;
+    file.write_all_at(format!("{count:0DIGITS$}").as_bytes(), 0)?;
+    file.sync_data()?;
+    Ok(*count)
 }
 
 fn open(path: &Path) -> io::Result<(File, u64)> {
