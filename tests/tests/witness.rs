@@ -1,10 +1,10 @@
 //! Two hosts and a witness survive the loss of one host.
 #![expect(clippy::disallowed_methods, reason = "reads the files of real nodes")]
 
-use smartnode_tests::Cluster;
 use smartnode_tests::machines::{IDLE, owner};
 use smartnode_tests::reaching::PATIENCE;
 use smartnode_tests::tenants::words;
+use smartnode_tests::{Cluster, poll};
 
 /// The beginning of an Ed25519 key in PKCS #8, after its length and version.
 const PRIVATE_KEY: &[u8] = &[0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
@@ -21,7 +21,11 @@ fn two_hosts_with_a_witness_go_on_without_either_and_it_knows_no_secret() {
     let made = cluster.say("token create --role witness -o json").json();
     cluster.join(2, made["token"].as_str().expect("a token"));
     cluster.wait_tolerance(0);
-    cluster.say("status --check --wait --timeout 60s");
+    poll::until("all nodes say that all is well, but for this host's load", PATIENCE, || {
+        let status = cluster.get(0, "/v1/status")?;
+        let is_well = status["unwell"].as_array()?.iter().all(|trouble| trouble["code"] == "overload");
+        (is_well && status["unreachable"].as_array()?.is_empty()).then_some(())
+    });
     assert_eq!(cluster.say("node inspect n3 -o json").json()["role"], "witness");
     cluster.say("node uncordon n3");
     cluster.pack(0);

@@ -83,7 +83,7 @@ pub async fn status(session: &mut Session, args: StatusArgs) -> Result<()> {
 }
 
 /// The reason for which `status --check` fails; none if all is well. A node that does not answer counts as a failure.
-pub fn judge(status: &Status) -> Option<String> {
+fn judge(status: &Status) -> Option<String> {
     let troubles = status.not_well().len().max(status.unwell_count as usize);
     match (troubles, status.unreachable.as_slice()) {
         (0, []) => None,
@@ -91,6 +91,17 @@ pub fn judge(status: &Status) -> Option<String> {
         (1, _) => Some("1 thing is not well".to_owned()),
         (many, _) => Some(format!("{many} things are not well")),
     }
+}
+
+/// What holds up an upgrade. The load of a host does not: any tenant can raise it, and so does the upgrade itself.
+pub fn obstacle(mut status: Status) -> Option<String> {
+    let listed = status.unwell.len();
+    for troubles in [&mut status.unwell, &mut status.troubles] {
+        troubles.retain(|trouble| trouble.code != "overload");
+    }
+    status.unwell_count = status.unwell_count.saturating_sub((listed - status.unwell.len()) as u32);
+    let first = status.not_well().first().map(|it| format!("{} {}: {}", it.kind.word(), it.name, it.reason));
+    first.or_else(|| judge(&status))
 }
 
 fn status_text(status: &Status, shown: usize, tenant: &str) -> String {
@@ -352,5 +363,17 @@ mod tests {
         assert_eq!(judge(&status(json!({}))), None);
         let silent = judge(&status(json!({ "unreachable": ["n2"] })));
         assert_eq!(silent.unwrap(), "n2 did not say whether all is well there");
+    }
+
+    #[test]
+    fn load_alone_holds_up_no_upgrade() {
+        let trouble = |code| json!({ "kind": "node", "name": "n1", "code": code, "reason": code });
+        let of = |listed: &[&str], count: u32| {
+            let all: Vec<_> = listed.iter().map(|code| trouble(code.to_string())).collect();
+            obstacle(status(json!({ "unwell": all, "troubles": all, "unwell_count": count })))
+        };
+        assert_eq!(of(&["overload"], 1), None);
+        assert_eq!(of(&["overload", "disk"], 2).unwrap(), "node n1: disk");
+        assert_eq!(of(&["overload"], 2).unwrap(), "1 thing is not well");
     }
 }

@@ -104,9 +104,7 @@ async fn doubt(session: &mut Session, back: Option<(&Node, &str)>) -> Result<Opt
             return Ok(Some(format!("{} is not back with version {version}", node.name)));
         }
     }
-    let status: Status = session.client.get("/v1/status").await?;
-    let first = status.not_well().first().map(|it| format!("{} {}: {}", it.kind.word(), it.name, it.reason));
-    Ok(first.or_else(|| crate::cluster::judge(&status)))
+    Ok(crate::cluster::obstacle(session.client.get("/v1/status").await?))
 }
 
 async fn wait_well(session: &mut Session, back: Option<(&Node, &str)>, patience: Duration) -> Result<()> {
