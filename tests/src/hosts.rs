@@ -7,12 +7,12 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns};
 
 use crate::cluster::Cluster;
 
-/// A disk of a few MiB, mounted until it is dropped.
+/// A disk of a few MiB for a host's data directory. The lab unmounts it after the node, whose key on it names what to clean up.
 #[derive(Debug)]
 pub struct SmallDisk(PathBuf);
 
@@ -49,12 +49,6 @@ impl SmallDisk {
     /// When the file cannot be removed.
     pub fn make_room(&self) {
         std::fs::remove_file(self.filling()).expect("it was filled");
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let _ = umount2(&self.0, MntFlags::MNT_DETACH);
     }
 }
 

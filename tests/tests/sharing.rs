@@ -29,7 +29,7 @@ fn make(cluster: &Cluster, name: &str, flags: &[&str], script: &str) {
 #[ignore = "needs root and namespaces"]
 fn a_machine_that_fills_the_disk_is_stopped_and_its_voter_goes_on() {
     let cluster = Cluster::hosts(3, "hog");
-    let _disk = SmallDisk::mount(&cluster.lab.host(1).data_dir, DISK_MIB);
+    SmallDisk::mount(&cluster.lab.host(1).data_dir, DISK_MIB);
     // The cluster must be dropped before the disk, which has the list of control groups to remove.
     let mut cluster = cluster;
     cluster.form();

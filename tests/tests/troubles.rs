@@ -59,7 +59,7 @@ fn crashes_and_missing_voters_are_told_where_an_operator_looks() {
 #[ignore = "needs root and namespaces"]
 fn what_should_run_and_does_not_is_told_by_every_node_until_all_is_well() {
     let cluster = Cluster::hosts(4, "unwell");
-    let _disk = SmallDisk::mount(&cluster.lab.host(1).data_dir, 192);
+    SmallDisk::mount(&cluster.lab.host(1).data_dir, 192);
     // The cluster must be dropped before the disk, which has the list of control groups to remove.
     let mut cluster = cluster;
     cluster.form();

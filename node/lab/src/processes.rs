@@ -71,7 +71,7 @@ pub fn kill_machines(data_dir: &Path) {
 }
 
 /// Kills the remaining supervisors and machines, waits for their end, removes their control groups and networks, and
-/// unmounts everything below the data directory.
+/// unmounts everything at and below the data directory.
 pub fn remove_leftovers(data_dir: &Path) {
     let deadline = Instant::now() + GONE;
     let ours = || [supervisors_of(data_dir), called("smartnode-nursery", data_dir)].concat();
@@ -91,9 +91,8 @@ pub fn remove_leftovers(data_dir: &Path) {
         netvirt::switch::remove_all(node);
     }
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    let mine = format!("{}/", data_dir.display());
     for mount in mounts.lines().rev().filter_map(|line| line.split(' ').nth(1)) {
-        if mount.starts_with(&mine) {
+        if Path::new(mount).starts_with(data_dir) {
             let _ = nix::mount::umount2(mount, nix::mount::MntFlags::MNT_DETACH);
         }
     }

@@ -81,7 +81,7 @@ fn a_database_goes_on_after_ten_deaths_among_damaged_copies_and_a_node_too_small
     let mut cluster = Cluster::hosts(4, "day");
     let small = cluster.lab.host(3).data_dir.clone();
     std::fs::create_dir_all(&small).expect("a directory");
-    let _small = SmallDisk::mount(&small, SMALL_MIB);
+    SmallDisk::mount(&small, SMALL_MIB);
     cluster.form();
     cluster.cli(0, &["volume", "create", "data", "--size", "1GiB", "--copies", "2", "--every", "1s"]).ok();
     Postgres.create(&cluster);
