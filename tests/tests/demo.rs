@@ -2,7 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "looks at the host: /proc, namespaces, control groups")]
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -34,27 +34,32 @@ fn traces(pid: u32) -> BTreeSet<String> {
     found
 }
 
-/// Control groups of nodes, on either version.
-fn groups() -> BTreeSet<String> {
+/// Control groups of the nodes that have machines of the demo with this process id, on either version.
+fn groups(pid: u32) -> Vec<PathBuf> {
     let below = |directory: &Path| -> Vec<_> {
         std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
     };
-    let root = Path::new("/sys/fs/cgroup");
-    let all = below(root).into_iter().flat_map(|one| below(&one).into_iter().chain([one]));
-    let names =
-        all.filter(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("smartnode-")));
-    names.map(|path| path.display().to_string()).collect()
+    let nodes = below(&std::env::temp_dir().join(format!("smartnode-demo-{pid}")));
+    let machines: Vec<_> = nodes.iter().flat_map(|node| below(&node.join("machines"))).collect();
+    let all = below(Path::new("/sys/fs/cgroup")).into_iter().flat_map(|one| below(&one).into_iter().chain([one]));
+    let is_demo_s = |group: &PathBuf| machines.iter().any(|machine| machine.file_name() == group.file_name());
+    let of_nodes = all.filter(|group| group.to_string_lossy().contains("/smartnode-"));
+    of_nodes.filter(|node| below(node).iter().flat_map(|tenant| below(tenant)).any(|it| is_demo_s(&it))).collect()
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn the_demo_shows_everything_and_leaves_nothing() {
-    let before = groups();
     let mut demo = Command::new(smartnode());
     demo.args(["demo", "-o", "json"]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let demo = demo.spawn().unwrap();
     let pid = demo.id();
-    let output = demo.wait_with_output().unwrap();
+    let (waiting, mut seen) = (std::thread::spawn(|| demo.wait_with_output().unwrap()), BTreeSet::new());
+    poll::until("the demo ends", Duration::from_secs(400), || {
+        seen.extend(groups(pid));
+        waiting.is_finished().then_some(())
+    });
+    let output = waiting.join().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -62,8 +67,7 @@ fn the_demo_shows_everything_and_leaves_nothing() {
         assert!(report[key].is_u64(), "{key} is missing in {report}\n{said}");
     }
     assert_eq!(traces(pid), BTreeSet::new());
-    // Nodes of other tests start and end meanwhile. New control groups may be theirs, but those disappear, too.
-    poll::until("its control groups are gone", Duration::from_secs(60), || groups().is_subset(&before).then_some(()));
+    assert!(!seen.is_empty() && !seen.iter().any(|group| group.exists()), "{seen:?}");
 }
 
 #[test]
