@@ -319,11 +319,13 @@ impl Progress {
         self.operations.update(self.id, |view| view.outage_ms = Some(outage_ms));
     }
 
-    /// Lists machines that the operation moves. Those beyond the limit are moved, but not listed.
+    /// Lists machines that the operation moves, each with its last try. Those beyond the limit are moved, but not listed.
     pub fn tell(&self, moves: impl IntoIterator<Item = MachineMove>) {
         self.operations.update(self.id, |view| {
-            let left = MOVES_MAX.saturating_sub(view.moves.len());
-            view.moves.extend(moves.into_iter().take(left));
+            for told in moves {
+                view.moves.retain(|earlier| (&earlier.tenant, &earlier.machine) != (&told.tenant, &told.machine));
+                view.moves.extend((view.moves.len() < MOVES_MAX).then_some(told));
+            }
         });
     }
 

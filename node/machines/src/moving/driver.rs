@@ -25,7 +25,7 @@ use smartnode_member::streams;
 use smartnode_runtime::Observed;
 use tokio::io::AsyncWriteExt;
 
-use super::ends::{GIVEN_UP, RUNNING_TIMEOUT, not_running_yet, unknown_end};
+use super::ends::{GIVEN_UP, NOT_STARTED, RUNNING_TIMEOUT, not_running_yet, unknown_end};
 use super::freight::{self, Journey, OPEN_TIMEOUT, Stopped};
 use super::marker::MarkerV1;
 use super::together::{self, Party};
@@ -634,9 +634,7 @@ async fn wait_running(cluster: &Cluster, record: &MachineRecord, epoch: u64) -> 
     match reason {
         None => Ok(()),
         Some(reason) if reason.is_empty() => Err(Refusal::new(ABORTED, GIVEN_UP)),
-        Some(reason) => {
-            Err(Refusal::new(ABORTED, format!("{GIVEN_UP}, since it did not start at the new place: {reason}")))
-        }
+        Some(reason) => Err(Refusal::new(ABORTED, format!("{GIVEN_UP}, {NOT_STARTED}: {reason}"))),
     }
 }
 

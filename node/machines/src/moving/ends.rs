@@ -9,6 +9,8 @@ use fabric::rpc::Refusal;
 pub(super) const RUNNING_TIMEOUT: Duration = Duration::from_secs(60);
 /// The message for a move that ended with ABORT.
 pub(super) const GIVEN_UP: &str = "the move was given up; the machine stays where it was";
+/// One reason for that.
+pub(super) const NOT_STARTED: &str = "since it did not start at the new place";
 
 /// This node stops before it knows how the move ends.
 pub(super) fn unknown_end(name: &Name) -> Refusal {

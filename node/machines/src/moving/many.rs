@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::destination::{self, room};
 use super::driver::move_machine;
+use super::ends::NOT_STARTED;
 use crate::context::Context;
 use crate::operations::Progress;
 use crate::volumes::leaving;
@@ -32,6 +33,8 @@ const AT_ONCE: usize = 4;
 const TURN: Duration = Duration::from_secs(1);
 /// How long to wait for machines that are being deleted.
 const DELETION: Duration = Duration::from_secs(30);
+/// Pauses before further tries of a machine that did not start at its destination, which may be short of processes for a moment.
+const AGAIN: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(10)];
 /// Most machines that an error names.
 const NAMED_MAX: usize = 8;
 
@@ -179,7 +182,14 @@ async fn one_of_many(
     progress: &Progress,
 ) -> (String, Result<(), Refusal>) {
     let name = format!("{}/{}", machine.record.tenant, machine.record.name);
-    let Err(refusal) = one(context, &machine, turn, progress).await else { return (name, Ok(())) };
+    let mut end = one(context, &machine, turn, progress).await;
+    for pause in AGAIN {
+        if end.as_ref().is_err_and(|refusal| refusal.message.contains(NOT_STARTED)) {
+            let _ = timeout(pause, progress.cancelled.cancelled()).await;
+            end = one(context, &machine, turn, progress).await;
+        }
+    }
+    let Err(refusal) = end else { return (name, Ok(())) };
     if refusal.code != "cancelled" {
         if has_gone(&context.cluster, machine.from, &machine.record, deletions).await {
             return (name, Ok(()));
