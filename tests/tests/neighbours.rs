@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use smartnode_tests::hosts::SmallDisk;
 use smartnode_tests::http::{self, Answer};
-use smartnode_tests::machines::IDLE;
+use smartnode_tests::machines::{IDLE, owner};
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, poll};
 
@@ -39,7 +39,7 @@ fn writes(mebibytes: u32) -> String {
 #[ignore = "needs root and namespaces"]
 fn who_fills_a_disk_is_stopped_and_not_who_has_the_largest() {
     let cluster = Cluster::hosts(1, "fill");
-    let _disk = SmallDisk::mount(&cluster.lab.host(0).data_dir, 400);
+    SmallDisk::mount(&cluster.lab.host(0).data_dir, 400);
     // The cluster must be dropped before the disk, which has the list of control groups to remove.
     let mut cluster = cluster;
     cluster.init();
@@ -69,7 +69,7 @@ fn holds(mebibytes: u32) -> String {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn who_takes_all_memory_or_all_processes_loses_them() {
+fn who_takes_all_memory_loses_it() {
     let mut cluster = Cluster::hosts(1, "pool");
     let memory = fs::read_to_string("/proc/meminfo").expect("a kernel");
     // Machines get 640 MiB.
@@ -89,15 +89,57 @@ fn who_takes_all_memory_or_all_processes_loses_them() {
     wait_told(&a, "out of memory");
     (0..10).for_each(|number| _ = a.cli(&format!("machine delete m{number} --yes --wait")).ok());
     assert_eq!(b.status("db")["pid"], db);
+}
 
-    // Machines may have three quarters of the daemon's processes.
-    let daemon = cluster.lab.daemon_pid(0).expect("a daemon").to_string();
-    cluster.run_on(0, "prlimit", &["--pid", &daemon, "--nproc=200:"]).ok();
+/// Sets the processes that a host allows its daemon: machines may have three quarters of them. Waits until the node has noticed.
+fn allow_processes(cluster: &Cluster, at: usize, count: u32) {
+    let daemon = cluster.lab.daemon_pid(at).expect("a daemon").to_string();
+    cluster.run_on(at, "prlimit", &["--pid", &daemon, &format!("--nproc={count}:")]).ok();
+    let status = cluster.get(at, "/v1/status").expect("it answers");
+    let group = format!("smartnode-{}", &status["node_id"].as_str().expect("an id")[..10]);
+    let cap = |root| fs::read_to_string(format!("/sys/fs/cgroup/{root}/{group}/pids.max")).ok()?.trim().parse().ok();
+    poll::until("the cap follows", PATIENCE, || ["", "pids"].map(cap).contains(&Some(count / 4 * 3)).then_some(()));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn who_takes_all_processes_leaves_others_theirs_and_is_stopped() {
+    let cluster = Cluster::of(1, "forks");
+    let (a, b) = (Tenant::create(&cluster, "a", ""), Tenant::create(&cluster, "b", ""));
+    let serves =
+        "exec perl -e '$| = 1; print qq(up\\n); while (1) { $child = fork; defined $child or print qq(refused\\n);
+        exit if defined $child && !$child; wait; select(undef, undef, undef, 0.01) }'";
+    let db = settle(&b, "", serves);
+    allow_processes(&cluster, 0, 200);
     let forks = "exec perl -e 'for (1 .. 400) { $child = fork; sleep 999 if defined $child && !$child } sleep 999'";
-    a.start("forks", "--stop-timeout 1s", forks).ok();
-    wait_reason(&a, "forks", "most processes");
-    assert_eq!(b.script("exec db", "echo still").ok().stdout, "still\n");
+    for name in ["first", "second"] {
+        a.start(name, "--stop-timeout 1s", forks).ok();
+        wait_reason(&a, name, "most processes");
+    }
+    assert_eq!(b.cli("machine logs db").ok().stdout, "up\n");
     assert_eq!(b.status("db")["pid"], db);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_drain_outlasts_a_moment_in_which_nothing_can_start_at_its_destination() {
+    let cluster = Cluster::of(2, "again");
+    cluster.pack(0);
+    cluster.create(0, "first", &["--node", "n1"], "exec sleep 999");
+    if owner(&cluster.create(0, "web", &[], IDLE)) != Some(1) {
+        cluster.say("machine move web --to n2 --wait");
+    }
+    allow_processes(&cluster, 0, 3);
+    let drained = std::thread::scope(|scope| {
+        let drain = scope.spawn(|| cluster.say("node drain n2 --wait -o json"));
+        let has_failed = || cluster.get(0, "/v1/operations")?.to_string().contains("did not start").then_some(());
+        poll::until("the first try fails", PATIENCE, has_failed);
+        allow_processes(&cluster, 0, 200);
+        drain.join().expect("the drain succeeds").json()
+    });
+    let moves = drained["moves"].as_array().expect("its moves");
+    assert!(moves.len() == 1 && moves[0]["reason"].is_null(), "{drained}");
+    cluster.wait_on(0, "web", 0, PATIENCE);
 }
 
 fn ask(cluster: &Cluster, tenant: &Tenant<'_>, method: &str, path: &str) -> Answer {

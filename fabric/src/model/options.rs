@@ -216,6 +216,9 @@ pub struct MachineOptions {
     /// Its tenant is guarded, so it sees less of its host and may take less of it. A node sets this, too.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub guarded: bool,
+    /// The guarded tenant whose share of its host it uses: its own, or the one at the top. A node sets this, too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub share_of: Option<Name>,
     /// What it is.
     #[serde(skip_serializing_if = "MachineKind::is_default")]
     pub kind: MachineKind,

@@ -36,8 +36,9 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
         let pool = hosting.runtime.pool(offered).unwrap_or_default();
         let of_host = Some(hosting.host.usage().memory_available_bytes).filter(|bytes| *bytes > 0);
         let available = offered.saturating_sub(pool.memory_bytes).min(of_host.unwrap_or(u64::MAX));
-        let (is_short, is_crowded) =
-            (available < offered / SHORT_DIVISOR, pool.processes > pool.processes_max / 10 * 9);
+        let is_short = available < offered / SHORT_DIVISOR;
+        let is_crowded =
+            pool.processes > nearly(pool.processes_max) || pool.tenant_processes > nearly(pool.tenant_processes_max());
         if is_short || was_short || is_crowded || changes.has_changed().unwrap_or(false) {
             changes.mark_unchanged();
             let mut up = hosting.runtime.list().await.unwrap_or_default();
@@ -46,7 +47,7 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
             let is_ending = up.iter().any(|machine| barred.contains_key(&machine.id));
             if let Some(machine) = (is_crowded && !is_ending).then(|| crowding(&cluster, &hosting, &up, pool)).flatten()
             {
-                let why = "its tenant has most processes on a node that runs out of them; it starts again in a minute";
+                let why = "it has most processes of a tenant that has used up its share on the node; it starts again in a minute";
                 bar(&cluster, &hosting, machine, Some(why.to_owned()));
                 barred.insert(machine, Instant::now());
             }
@@ -93,7 +94,13 @@ fn scores(up: &[Observed], offered: u64, is_short: bool) -> BTreeMap<MachineId, 
     up.iter().map(|machine| (machine.id, score(machine))).collect()
 }
 
-/// The machine with most processes of the guarded tenant that has most, if that has more than an even share of them.
+/// The number of processes above which a cap counts as reached.
+fn nearly(most: u64) -> u64 {
+    most * 9 / 10
+}
+
+/// The machine with most processes of the guarded tenant that has most, if that has more than an even share of them, or
+/// nearly all that it may have. Then even the tenant's own machines could not start, and so not move here.
 fn crowding(cluster: &Cluster, hosting: &Hosting, up: &[Observed], pool: Pool) -> Option<MachineId> {
     let mut tenants: BTreeMap<(Name, bool), Vec<(u64, MachineId)>> = BTreeMap::new();
     for machine in up {
@@ -104,7 +111,7 @@ fn crowding(cluster: &Cluster, hosting: &Hosting, up: &[Observed], pool: Pool) -
         let whose = cluster.ledger.bounds_of(&tenant).map_or((tenant, false), |bounds| (bounds.top, bounds.is_guarded));
         tenants.entry(whose).or_default().push((hosting.runtime.processes(machine.id), machine.id));
     }
-    let share = pool.processes_max / tenants.len().max(2) as u64;
+    let share = (pool.processes_max / tenants.len().max(1) as u64).min(nearly(pool.tenant_processes_max()));
     let guarded = tenants.iter().filter(|((_, is_guarded), _)| *is_guarded).map(|(_, machines)| machines);
     let (sum, machines) = guarded.map(|all| (all.iter().map(|(count, _)| count).sum::<u64>(), all)).max()?;
     machines.iter().max().map(|(_, machine)| *machine).filter(|_| sum > share)

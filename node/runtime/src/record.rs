@@ -163,6 +163,11 @@ const SEARCHED_MAX: usize = 5;
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 impl LaunchRecord {
+    /// The name of the machine's control group below the prefix.
+    pub fn group_name(&self) -> String {
+        crate::cgroup::name(self.id, self.spec.options.share_of.as_ref())
+    }
+
     /// The record of a launch. An image directory that is not UTF-8 has no record.
     pub fn of(launch: &Launch, prefix: &str) -> Option<Self> {
         let options = launch.config.options_of(&launch.spec);

@@ -648,7 +648,8 @@ pub(crate) async fn launch_of(context: &Context, record: &MachineRecord, epoch: 
     let image = context.hosting.image(record.image, &context.cluster).await?;
     let resources = limits(&record.spec, context.hosting.offered).resources;
     let mut spec = MachineSpec { resources, ..record.spec.clone() };
-    spec.options.guarded = context.cluster.ledger.bounds_of(&record.tenant).is_some_and(|bounds| bounds.is_guarded);
+    let guarded = context.cluster.ledger.bounds_of(&record.tenant).filter(|bounds| bounds.is_guarded);
+    (spec.options.guarded, spec.options.share_of) = (guarded.is_some(), guarded.map(|bounds| bounds.top));
     if spec.options.is_vm() {
         guests::hypervisor(context, record).await?;
     }

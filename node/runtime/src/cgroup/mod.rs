@@ -1,8 +1,9 @@
 //! Control groups: limits of a machine, freezing it, and counting what it used.
 //!
-//! One group per machine, `smartnode-<NodeId, short>/<machine id>`; groups without that prefix are never touched. The
-//! parent group weighs as much as all its machines are guaranteed, so that the guarantees hold against the rest of the
-//! host, too. Guaranteed memory is reclaimed only when the kernel finds no other. With a hard floor (`memory.min`),
+//! One group per machine, `smartnode-<NodeId, short>/<machine id>`; groups without that prefix are never touched. Machines
+//! of a guarded tenant have `tenant-<name>` in between, which caps their processes together. The groups above a machine
+//! weigh as much as all machines in them are guaranteed, so that the guarantees hold against the rest of the host, too.
+//! Guaranteed memory is reclaimed only when the kernel finds no other. With a hard floor (`memory.min`),
 //! machines would keep their caches while their neighbours are killed for lack of memory.
 #![expect(clippy::disallowed_methods, reason = "control group files are the kernel and not the data directory")]
 
@@ -14,7 +15,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use fabric::model::Resources;
+use fabric::ids::MachineId;
+use fabric::model::{Name, Resources};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -36,6 +38,52 @@ pub struct Pool {
     pub processes: u64,
     /// The most of them.
     pub processes_max: u64,
+    /// Processes and threads of the guarded tenant that has most.
+    pub tenant_processes: u64,
+}
+
+impl Pool {
+    /// The most processes and threads of one guarded tenant.
+    pub fn tenant_processes_max(&self) -> u64 {
+        self.processes_max / TENANT_DIVISOR
+    }
+}
+
+/// The part of all machines' processes that a guarded tenant may have, as a divisor.
+const TENANT_DIVISOR: u64 = 2;
+/// The beginning of the name of a tenant's group.
+const TENANT: &str = "tenant-";
+
+/// The name of a machine's group below the prefix: within that of `tenant`, if it has one.
+pub fn name(machine: MachineId, tenant: Option<&Name>) -> String {
+    tenant.map_or_else(|| machine.to_string(), |tenant| format!("{TENANT}{tenant}/{machine}"))
+}
+
+/// The last part of a group's name: its machine.
+pub fn machine_of(name: &str) -> &str {
+    name.rsplit('/').next().unwrap_or(name)
+}
+
+fn is_of_tenant(group: &Path) -> bool {
+    group.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(TENANT.as_bytes()))
+}
+
+/// The groups above that of a machine: its tenant's if it has one, and that of all machines.
+fn parents(group: &Path) -> (Option<&Path>, &Path) {
+    let parent = group.parent().unwrap_or(group);
+    match parent.parent().filter(|_| is_of_tenant(parent)) {
+        Some(all) => (Some(parent), all),
+        None => (None, parent),
+    }
+}
+
+/// Caps the processes of a machine, and those of its tenant before the first of them starts.
+fn cap_processes(group: &Path, most: u32) -> io::Result<()> {
+    if let (Some(tenant), all) = parents(group) {
+        let of_all = read_number(&all.join("pids.max")).unwrap_or_else(processes_max);
+        write(&tenant.join("pids.max"), (of_all / TENANT_DIVISOR).to_string())?;
+    }
+    write(&group.join("pids.max"), most.to_string())
 }
 
 /// Processes that all machines may have: a quarter of the host's are left to the node and all else.
@@ -128,7 +176,7 @@ impl Host {
         v1::Mounts::find(&mounts).map(Host::V1)
     }
 
-    /// The group of a machine; it need not exist.
+    /// The group of a machine, by its [`name`]; it need not exist.
     pub fn group(&self, prefix: &str, name: &str) -> Box<dyn Group> {
         match self {
             Host::V1(mounts) => Box::new(mounts.group(prefix, name)),
@@ -155,12 +203,16 @@ impl Host {
         let (used, had) = (read_number(&used)?, read_number(&cap).unwrap_or(u64::MAX));
         // The kernel counts in pages.
         let wanted = memory_bytes.max(had.min(used + used / 8)) & !0xffff;
+        let tenants: Vec<PathBuf> = groups_in(&pids).into_iter().filter(|group| is_of_tenant(group)).collect();
+        let count = |group: &PathBuf| read_number(&group.join("pids.current"));
         let pool = Pool {
             memory_bytes: used,
-            processes: read_number(&pids.join("pids.current"))?,
+            processes: count(&pids)?,
             processes_max: processes_max(),
+            tenant_processes: tenants.iter().filter_map(count).max().unwrap_or(0),
         };
-        for (file, most) in [(cap, wanted), (pids.join("pids.max"), pool.processes_max)] {
+        let of_tenants = tenants.iter().map(|tenant| (tenant.join("pids.max"), pool.tenant_processes_max()));
+        for (file, most) in [(cap, wanted), (pids.join("pids.max"), pool.processes_max)].into_iter().chain(of_tenants) {
             if read_number(&file) != Some(most) {
                 // The group may have gone with its last machine.
                 let _ = write(&file, most.to_string());
@@ -174,19 +226,18 @@ impl Host {
         read_number(&self.above(prefix)[1].join(name).join("pids.current")).unwrap_or(0)
     }
 
-    /// Names of the groups below `prefix`.
+    /// Names of the groups of machines below `prefix`.
     pub fn names(&self, prefix: &str) -> Vec<String> {
         let roots = match self {
             Host::V1(mounts) => mounts.all(),
             Host::V2(mount) => vec![mount.clone()],
         };
-        let mut names: Vec<String> = roots
-            .iter()
-            .filter_map(|root| std::fs::read_dir(root.join(prefix)).ok())
-            .flat_map(|entries| entries.flatten())
-            .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
-            .filter_map(|entry| entry.file_name().into_string().ok())
-            .collect();
+        let mut names = Vec::new();
+        for all in roots.iter().map(|root| root.join(prefix)) {
+            let (tenants, machines): (Vec<_>, Vec<_>) = groups_in(&all).into_iter().partition(|it| is_of_tenant(it));
+            let machines = machines.into_iter().chain(tenants.iter().flat_map(|tenant| groups_in(tenant)));
+            names.extend(machines.filter_map(|group| Some(group.strip_prefix(&all).ok()?.to_str()?.to_owned())));
+        }
         names.sort();
         names.dedup();
         names
@@ -322,14 +373,15 @@ fn make(directory: &Path) -> io::Result<()> {
     result
 }
 
-/// Removes `directory`, and its parent if that is empty now.
+/// Removes the group of a machine, and those above it that are empty now.
 fn unmake(directory: &Path) -> io::Result<()> {
     unmake_below(directory);
     match std::fs::remove_dir(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(named(directory, &error)),
         _ => {}
     }
-    if let Some(parent) = directory.parent() {
+    let (tenant, all) = parents(directory);
+    for parent in tenant.into_iter().chain([all]) {
         let _ = std::fs::remove_dir(parent);
     }
     Ok(())
@@ -392,6 +444,21 @@ mod tests {
         let of = |groups: &str| is_in(groups, "smartnode-01", "aa");
         assert!(of("5:pids:/smartnode-01/aa\n0::/\n") && of("0::/outer/smartnode-01/aa/init.scope\n"));
         assert!(!of("0::/smartnode-01/bb/smartnode-01/aa\n") && !of("0::/smartnode-02/aa\n") && !of(""));
+    }
+
+    #[test]
+    fn machines_of_a_guarded_tenant_share_a_group_with_half_of_all_processes() {
+        let mount = tempfile::tempdir().unwrap();
+        let (all, acme) = (mount.path().join("all"), "acme".parse().unwrap());
+        let names = [name(MachineId([1; 16]), None), name(MachineId([2; 16]), Some(&acme))];
+        // A machine may make groups of any name within its own.
+        names.iter().for_each(|name| make(&all.join(name).join("tenant-own")).unwrap());
+        write(&all.join("pids.max"), "900").unwrap();
+        names.iter().for_each(|name| cap_processes(&all.join(name), 1_024).unwrap());
+        let caps = ["", "tenant-acme", &names[0], &names[1]].map(|name| read_number(&all.join(name).join("pids.max")));
+        assert_eq!(caps, [900, 450, 1_024, 1_024].map(Some));
+        assert_eq!(Host::V2(mount.path().to_owned()).names("all"), names);
+        assert_eq!(machine_of(&names[1]), MachineId([2; 16]).to_string());
     }
 
     #[test]

@@ -7,7 +7,10 @@ use std::path::{Path, PathBuf};
 
 use fabric::model::Resources;
 
-use super::{Group, Usage, cores, make, read_field, read_number, read_pids, sum_up, unmake, weight_of_all, write};
+use super::{
+    Group, Usage, cap_processes, cores, make, parents, read_field, read_number, read_pids, sum_up, unmake,
+    weight_of_all, write,
+};
 
 /// Where the controllers are mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,10 +94,11 @@ const SHARES: u64 = 1_024;
 const SHARES_MAX: u64 = 262_144;
 
 impl V1 {
-    /// Sets the weight of the parent group to what all machines are guaranteed.
+    /// Sets the weights of the groups above to what the machines in them are guaranteed.
     fn weigh_all(&self) -> io::Result<()> {
-        let Some(above) = self.cpu.parent() else { return Ok(()) };
-        sum_up(above, "cpu.shares", |sum| weight_of_all(sum, SHARES, cores()).min(SHARES_MAX))
+        let (tenant, all) = parents(&self.cpu);
+        let of_tenant = tenant.map_or(Ok(()), |tenant| sum_up(tenant, "cpu.shares", |sum| sum.clamp(2, SHARES_MAX)));
+        sum_up(all, "cpu.shares", |sum| weight_of_all(sum, SHARES, cores()).min(SHARES_MAX)).and(of_tenant)
     }
 }
 
@@ -115,7 +119,7 @@ impl Group for V1 {
             // The file is absent if the kernel does not account swap.
             let _ = write(&self.memory.join("memory.memsw.limit_in_bytes"), cap.to_string());
         }
-        write(&self.pids.join("pids.max"), limits.pids_max.to_string())
+        cap_processes(&self.pids, limits.pids_max)
     }
 
     fn fit_memory(&self, cap_bytes: u64) -> io::Result<()> {

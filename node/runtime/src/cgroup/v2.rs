@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use fabric::model::Resources;
 
 use super::{
-    Group, Usage, cores, groups_in, make, read_field, read_number, read_pids, sum_up, unmake, weight_of_all, write,
+    Group, Usage, cap_processes, cores, groups_in, make, parents, read_field, read_number, read_pids, sum_up, unmake,
+    weight_of_all, write,
 };
 
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
@@ -25,14 +26,13 @@ pub(super) fn mount(mountinfo: &str) -> Option<PathBuf> {
 }
 
 pub(super) fn group(mount: &Path, prefix: &str, name: &str) -> V2 {
-    V2 { mount: mount.to_owned(), parent: mount.join(prefix), dir: mount.join(prefix).join(name) }
+    V2 { mount: mount.to_owned(), dir: mount.join(prefix).join(name) }
 }
 
 /// The group of one machine.
 #[derive(Debug)]
 pub(super) struct V2 {
     mount: PathBuf,
-    parent: PathBuf,
     dir: PathBuf,
 }
 
@@ -66,27 +66,44 @@ const BFQ_WEIGHT_MAX: u64 = 1_000;
 /// Maximum weight of a group.
 const WEIGHT_MAX: u64 = 10_000;
 
+/// Only has an effect if the host shares its disks by weight, with BFQ or io.cost.
+fn weigh_disks(group: &Path, weight: u64) {
+    let _ = write(&group.join("io.weight"), weight.to_string());
+    let _ = write(&group.join("io.bfq.weight"), weight.min(BFQ_WEIGHT_MAX).to_string());
+}
+
+/// Gives the group of a tenant what its machines are guaranteed together.
+fn guarantee_tenant(group: &Path) -> io::Result<()> {
+    sum_up(group, "memory.low", |sum| sum)?;
+    sum_up(group, "cpu.weight", |sum| sum.clamp(1, WEIGHT_MAX))?;
+    weigh_disks(group, read_number(&group.join("cpu.weight")).unwrap_or(WEIGHT));
+    Ok(())
+}
+
 impl V2 {
     /// Makes the group and enables its controllers. Its directory comes first: while it exists, no other machine that
-    /// ends can remove the parent group, in which the controllers are enabled.
+    /// ends can remove the groups above it, in which the controllers are enabled.
     fn make(&self) -> io::Result<()> {
         make(&self.dir)?;
-        delegate(&self.mount)?;
-        delegate(&self.parent)
+        let (tenant, all) = parents(&self.dir);
+        [&self.mount, all].into_iter().chain(tenant).try_for_each(delegate)
     }
 
-    /// Sets the guarantees of the parent group, since those of machines hold only as far as the parent has as much. It
-    /// gets no more memory than their sum: with `memory_recursiveprot`, the rest would protect the caches of machines.
+    /// Sets the guarantees of the groups above, since those of machines hold only as far as these have as much. They
+    /// get no more memory than their sum: with `memory_recursiveprot`, the rest would protect the caches of machines.
     fn guarantee_all(&self) -> io::Result<()> {
         self.convert_floors();
-        sum_up(&self.parent, "memory.low", |sum| sum)?;
-        sum_up(&self.parent, "cpu.weight", |sum| weight_of_all(sum, WEIGHT, cores()).min(WEIGHT_MAX))
+        let (tenant, all) = parents(&self.dir);
+        let of_tenant = tenant.map_or(Ok(()), guarantee_tenant);
+        sum_up(all, "memory.low", |sum| sum)?;
+        sum_up(all, "cpu.weight", |sum| weight_of_all(sum, WEIGHT, cores()).min(WEIGHT_MAX)).and(of_tenant)
     }
 
     /// Machines that earlier versions have started have a floor in place of a guarantee. This gives them a guarantee,
     /// as all others have, while they run on.
     fn convert_floors(&self) {
-        for group in groups_in(&self.parent) {
+        let (_, all) = parents(&self.dir);
+        for group in groups_in(all) {
             let (guarantee, floor) = (group.join("memory.low"), group.join("memory.min"));
             let Some(bytes) = read_number(&floor).filter(|bytes| *bytes > 0) else { continue };
             // A machine that got another guarantee since keeps that. Errors do not matter, since the machine may just have ended.
@@ -95,7 +112,7 @@ impl V2 {
             }
             let _ = write(&floor, "0");
         }
-        let _ = write(&self.parent.join("memory.min"), "0");
+        let _ = write(&all.join("memory.min"), "0");
     }
 }
 
@@ -103,9 +120,7 @@ impl Group for V2 {
     fn create(&self, limits: &Resources) -> io::Result<()> {
         self.make()?;
         write(&self.dir.join("cpu.weight"), weight(limits.cpu_millis).to_string())?;
-        // Only has an effect if the host shares its disks by weight, with BFQ or io.cost.
-        let _ = write(&self.dir.join("io.weight"), weight(limits.cpu_millis).to_string());
-        let _ = write(&self.dir.join("io.bfq.weight"), weight(limits.cpu_millis).min(BFQ_WEIGHT_MAX).to_string());
+        weigh_disks(&self.dir, weight(limits.cpu_millis));
         if let Some(cap) = limits.burst_cpu_millis {
             let quota = (u64::from(cap) * PERIOD_MICROS / 1000).max(1000);
             write(&self.dir.join("cpu.max"), format!("{quota} {PERIOD_MICROS}"))?;
@@ -117,7 +132,7 @@ impl Group for V2 {
             // The file is absent if the kernel does not account swap.
             let _ = write(&self.dir.join("memory.swap.max"), "0");
         }
-        write(&self.dir.join("pids.max"), limits.pids_max.to_string())
+        cap_processes(&self.dir, limits.pids_max)
     }
 
     fn fit_memory(&self, cap_bytes: u64) -> io::Result<()> {

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::client::{Feed, ask, dial};
 use super::{io_error, machine_dir};
-use crate::cgroup::{Host, Usage};
+use crate::cgroup::{self, Group, Host, Usage};
 use crate::limits::{ADOPTIONS_MAX, CONTROL_TIMEOUT, KILL_TIMEOUT};
 use crate::line::{Request, StatusLine};
 use crate::process::Process;
@@ -168,6 +168,24 @@ impl Shared {
         self.entries().get(&id)?.launch.as_ref().map(|launch| (launch.epoch, launch.requested_restarts))
     }
 
+    /// The name of a machine's control group. Without a launch record it is searched for.
+    pub fn group_name(&self, id: MachineId) -> String {
+        let known = self.entries().get(&id).and_then(|entry| entry.launch.as_ref()).map(LaunchRecord::group_name);
+        known.unwrap_or_else(|| {
+            let machine = id.to_string();
+            self.host
+                .names(&self.prefix)
+                .into_iter()
+                .find(|name| cgroup::machine_of(name) == machine)
+                .unwrap_or(machine)
+        })
+    }
+
+    /// The control group of a machine; it need not exist.
+    pub fn group(&self, id: MachineId) -> Box<dyn Group> {
+        self.host.group(&self.prefix, &self.group_name(id))
+    }
+
     /// An error that says what the machine is doing instead.
     pub fn wrong_state(&self, id: MachineId, hint: &str) -> RuntimeError {
         match self.seen(id) {
@@ -249,7 +267,7 @@ impl Shared {
     /// Kills and removes what a dead supervisor left. The machine's pid 1 has got its parent-death signal, but a frozen
     /// process dies only when it is thawed.
     pub async fn bury(&self, id: MachineId) -> Result<(), RuntimeError> {
-        self.bury_group(&id.to_string()).await
+        self.bury_group(&self.group_name(id)).await
     }
 
     /// See [`Shared::bury`]; by the name of the control group.
@@ -342,14 +360,14 @@ impl Shared {
     /// task in [`Shared::listen`] cleans up afterwards.
     pub fn kill(&self, id: MachineId) {
         self.end_supervisor(id);
-        self.host.group(&self.prefix, &id.to_string()).kill();
+        self.group(id).kill();
     }
 
     /// See [`crate::Runtime::fence`].
     pub fn fence(&self, id: MachineId) -> Result<bool, RuntimeError> {
         let LastStatus { line, up, .. } = self.seen(id)?;
         let held = line.frozen.by_lease || line.frozen.by_order;
-        let group = self.host.group(&self.prefix, &id.to_string());
+        let group = self.group(id);
         // A machine that waits for its next start has no process that could be frozen. That is checked first: with version 1,
         // the question whether a group is frozen freezes it, and the next start would be caught in it. Otherwise the kernel's
         // answer counts and not the last status: the supervisor may have been stopped before it could report the freeze.
@@ -416,10 +434,9 @@ impl Shared {
     /// The status of a machine with its use of CPU and memory now.
     pub fn status(&self, id: MachineId) -> Result<MachineStatus, RuntimeError> {
         let LastStatus { line, up, .. } = self.seen(id)?;
-        let group = self.host.group(&self.prefix, &id.to_string());
         let launched = self.launched(id);
         let unrecorded = || (up && launched.is_none()).then(|| UNRECORDED.to_owned());
-        let usage = if up { group.usage() } else { Usage::default() };
+        let usage = if up { self.group(id).usage() } else { Usage::default() };
         Ok(MachineStatus {
             id,
             epoch: launched.map_or(0, |(epoch, _)| epoch),

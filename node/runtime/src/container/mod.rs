@@ -472,7 +472,7 @@ impl Runtime for ContainerRuntime {
     }
 
     fn processes(&self, id: MachineId) -> u64 {
-        self.shared.host.processes(&self.shared.prefix, &id.to_string())
+        self.shared.host.processes(&self.shared.prefix, &self.shared.group_name(id))
     }
 
     async fn expose(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
@@ -518,8 +518,7 @@ impl Runtime for ContainerRuntime {
         if up.is_empty() {
             return Vec::new();
         }
-        let read =
-            move |name: String| Some((name.parse().ok()?, meters::of(&*shared.host.group(&shared.prefix, &name))));
+        let read = move |name: String| name.parse().ok().map(|id| (id, meters::of(&*shared.group(id))));
         tokio::task::spawn_blocking(move || up.into_iter().filter_map(read).collect()).await.unwrap_or_default()
     }
 
@@ -593,7 +592,7 @@ impl Runtime for ContainerRuntime {
     }
 
     async fn layer_bytes(&self, id: MachineId) -> Result<u64, RuntimeError> {
-        let (upper, group) = (self.writable_layer(id), self.shared.host.group(&self.shared.prefix, &id.to_string()));
+        let (upper, group) = (self.writable_layer(id), self.shared.group(id));
         let count = move || Ok(usage::tree_bytes(&upper)?.saturating_add(usage::nameless_bytes(&group.processes())));
         let counted = tokio::task::spawn_blocking(count).await;
         let counted = counted.unwrap_or_else(|panic| Err(io::Error::other(panic)));

@@ -29,7 +29,7 @@ impl ContainerRuntime {
         if !self.shared.seen(id)?.up {
             return Err(self.shared.wrong_state(id, "it has its new limits from its next start on"));
         }
-        let (group, dir) = (self.shared.host.group(&self.shared.prefix, &id.to_string()), self.shared.dir(id));
+        let (group, dir) = (self.shared.group(id), self.shared.dir(id));
         // The kernel may take a while to reclaim memory.
         let given = tokio::task::spawn_blocking(move || give_in(&*group, &dir, limits)).await;
         let record = match given.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
@@ -50,7 +50,7 @@ impl ContainerRuntime {
 
     /// See [`crate::Runtime::expose`].
     pub(super) fn place_at_end(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
-        let group = self.shared.host.group(&self.shared.prefix, &id.to_string());
+        let group = self.shared.group(id);
         for pid in group.processes() {
             match fs::write(format!("/proc/{pid}/oom_score_adj"), score.to_string()) {
                 Err(error) if !is_gone(&error) => return Err(io_error(format!("place machine {id:?}"))(error)),

@@ -88,7 +88,7 @@ impl Shared {
         }
         for name in self.host.names(&self.prefix) {
             // Checked for each group, since a machine may have been started meanwhile.
-            if !self.up().contains(&name) {
+            if !self.up().iter().any(|machine| machine == crate::cgroup::machine_of(&name)) {
                 let buried = self.bury_group(&name).await;
                 note("the control group of no machine, with what ran in it", name, buried);
             }

@@ -121,14 +121,14 @@ const OF_A_PROGRAM: CloneFlags = CloneFlags::CLONE_NEWUSER
 /// When the machine has ended.
 pub fn enter(process: Process, launch: &LaunchRecord, namespaces: CloneFlags) -> io::Result<Vec<File>> {
     let host = cgroup::Host::detect().map_err(io::Error::other)?;
-    let group = host.group(&launch.prefix, &launch.id.to_string());
+    let group = host.group(&launch.prefix, &launch.group_name());
     let joins = cgroup::join_files_of(&*group, process.pid)
         .iter()
         .map(|path| OpenOptions::new().write(true).open(path))
         .collect::<io::Result<Vec<File>>>()?;
     let target = sys::pidfd(process.nix())?;
     // The daemon may not know yet that the machine has ended, and its pid may belong to another machine already.
-    let is_its = cgroup::has(&launch.prefix, &launch.id.to_string(), process.pid);
+    let is_its = cgroup::has(&launch.prefix, &launch.group_name(), process.pid);
     // The descriptor stands for the process that has the pid now. If that is still the machine's, it stays the machine's.
     if !is_its || !process.lives() {
         return Err(io::Error::other("the machine has ended"));

@@ -125,7 +125,7 @@ impl Supervisor {
         }
         let secrets = SecretFiles::take()?;
         let host = Host::detect().map_err(io::Error::other)?;
-        let group = host.group(&launch.prefix, &launch.id.to_string());
+        let group = host.group(&launch.prefix, &launch.group_name());
         let mut mask = SigSet::empty();
         for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP] {
             mask.add(signal);
