@@ -129,6 +129,8 @@ pub trait Group: Debug + Send + Sync {
     fn usage(&self) -> Usage;
     /// Number of times that the kernel killed a process in the group for lack of memory.
     fn oom_kills(&self) -> u64;
+    /// Whether the group has ever met its own cap of memory. Processes are also killed at the caps of groups above.
+    fn has_met_cap(&self) -> bool;
     /// Removes the group if there is one.
     ///
     /// # Errors

@@ -172,6 +172,10 @@ impl Group for V1 {
         read_field(&self.memory.join("memory.oom_control"), "oom_kill").unwrap_or(0)
     }
 
+    fn has_met_cap(&self) -> bool {
+        ["memory.failcnt", "memory.memsw.failcnt"].iter().any(|file| read_number(&self.memory.join(file)) > Some(0))
+    }
+
     fn remove(&self) -> io::Result<()> {
         self.dirs.iter().try_for_each(|dir| unmake(dir))?;
         // The parent group is gone with the last machine. If this fails, it weighs too much until the next machine

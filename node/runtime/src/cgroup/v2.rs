@@ -180,6 +180,10 @@ impl Group for V2 {
         read_field(&self.dir.join("memory.events"), "oom_kill").unwrap_or(0)
     }
 
+    fn has_met_cap(&self) -> bool {
+        read_field(&self.dir.join("memory.events"), "oom") > Some(0)
+    }
+
     fn remove(&self) -> io::Result<()> {
         unmake(&self.dir)?;
         // The parent group is gone with the last machine. If this fails, it has too much until the next machine starts,

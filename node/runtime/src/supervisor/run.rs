@@ -414,7 +414,8 @@ impl Supervisor {
         self.status.started_ms = None;
         self.status.exit_code = Some(code);
         if code != 0 && self.group.oom_kills() > machine.oom_kills_before {
-            self.status.reason = Some(out_of_memory(code, self.launch.spec.resources.burst_memory_bytes));
+            let cap = self.launch.spec.resources.burst_memory_bytes.filter(|_| self.group.has_met_cap());
+            self.status.reason = Some(out_of_memory(code, cap));
         }
         let why = self.status.reason.clone().unwrap_or_else(|| super::ended_with(code));
         let run = PastRun { started_ms, ended_ms: unix_ms(), exit_code: code, reason: why.clone(), last_lines: vec![] };
@@ -725,7 +726,8 @@ impl Supervisor {
 /// The reason of a run's end in which the kernel killed for lack of memory: the program itself, or a process without
 /// which it has given up.
 fn out_of_memory(code: i32, cap_bytes: Option<u64>) -> String {
-    let cap = cap_bytes.map_or_else(|| "the host's memory".into(), |bytes| format!("its cap of {} MiB", bytes >> 20));
+    let cap = cap_bytes
+        .map_or_else(|| "the most that its node can lend".into(), |bytes| format!("its cap of {} MiB", bytes >> 20));
     match code == 128 + libc::SIGKILL {
         true => format!("out of memory: killed at {cap}"),
         false => format!("out of memory: a process was killed at {cap}, and {}", super::ended_with(code)),
@@ -741,7 +743,7 @@ mod tests {
         assert_eq!(out_of_memory(137, Some(64 << 20)), "out of memory: killed at its cap of 64 MiB");
         assert_eq!(
             out_of_memory(1, None),
-            "out of memory: a process was killed at the host's memory, and its program ended with 1"
+            "out of memory: a process was killed at the most that its node can lend, and its program ended with 1"
         );
     }
 }
