@@ -188,7 +188,17 @@ story_uninstall() {
 
 # Beside a service that takes all that it can get of both processors.
 story_guarantees() {
-  local spin='while :; do :; done & while :; do :; done' group before after hundredths
+  local spin='while :; do :; done & while :; do :; done' borrower="$smartnode --tenant borrower"
+  gets_its_guarantee
+  # The same while a guarded tenant borrows, for which the node has lowered the weight of all machines.
+  on 1 "$smartnode tenant create borrower && $borrower image from-host shell /bin/sh" > /dev/null
+  on 1 "$borrower machine create hog --image shell --node n2 --cpu 0.01 --wait -- /bin/sh -c '$spin'" > /dev/null
+  eventually 120 "the host's own programs come first" on 2 'grep -x 10 /sys/fs/cgroup/smartnode-*/cpu.weight'
+  gets_its_guarantee
+  on 1 "$borrower machine delete hog --yes --wait" > /dev/null
+}
+gets_its_guarantee() {
+  local group before after hundredths
   on 1 "$smartnode machine create guarantees --image shell --node n2 --cpu 1.5 --memory 96MiB --wait \
     -- /bin/sh -c '$spin'" > /dev/null
   on 2 "systemd-run --quiet --unit=busy /bin/sh -c '$spin'"
@@ -200,7 +210,7 @@ story_guarantees() {
   hundredths=$((100 * (after[1] - before[1]) / (after[0] - before[0])))
   printf 'of 1.5 guaranteed cores it got %d.%02d\n' $((hundredths / 100)) $((hundredths % 100)) >&2
   on 2 systemctl stop busy
-  on 1 "$smartnode machine delete guarantees --yes" > /dev/null
+  on 1 "$smartnode machine delete guarantees --yes --wait" > /dev/null
   [ "$hundredths" -ge 135 ] || fail "that is too little"
 }
 # In microseconds: the clock of n2, and what a control group there has used.
@@ -254,6 +264,8 @@ story_walls() {
   eventually 600 "the hog is ended" on 2 "smartnode events | grep 'hog crashed.*out of memory'"
   on 2 "grep -vx max /sys/fs/cgroup/smartnode-*/memory.max && grep -vx max /sys/fs/cgroup/smartnode-*/pids.max" > /dev/null ||
     fail "all machines together have no caps"
+  on 2 'cd /sys/fs/cgroup/smartnode-*/ && [ "$(cat tenant-greedy/memory.max)" -lt "$(cat memory.max)" ]' ||
+    fail "it may take the memory that the other machine uses"
   [ "$(pid_of_walls)" = "$pid" ] || fail "the machine of the other tenant was ended"
   on 1 "$greedy machine delete hog walls --yes --wait; $smartnode machine delete walls --yes" > /dev/null
 }

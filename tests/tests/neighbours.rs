@@ -67,18 +67,67 @@ fn holds(mebibytes: u32) -> String {
     format!("exec perl -e '$| = 1; vec($x, ({mebibytes} << 20) - 1, 8) = 1; print \"held\\n\"; sleep 999'")
 }
 
-#[test]
-#[ignore = "needs root and namespaces"]
-fn who_takes_all_memory_loses_it() {
-    let mut cluster = Cluster::hosts(1, "pool");
+/// The number in a file of the group above all machines of a node, or of one below it. `files` are those of both versions.
+fn of_group(cluster: &Cluster, at: usize, controller: &str, files: [&str; 2]) -> Option<u64> {
+    let group = format!("smartnode-{}", &cluster.get(at, "/v1/status")?["node_id"].as_str()?[..10]);
+    let read =
+        |(root, file)| fs::read_to_string(format!("/sys/fs/cgroup/{root}/{group}/{file}")).ok()?.trim().parse().ok();
+    [controller, ""].into_iter().zip(files).find_map(read)
+}
+
+/// A node that offers 640 MiB.
+fn small_node(name: &str) -> Cluster {
+    let mut cluster = Cluster::hosts(1, name);
     let memory = fs::read_to_string("/proc/meminfo").expect("a kernel");
-    // Machines get 640 MiB.
     let all_kib: u64 = memory.split_whitespace().nth(1).and_then(|all| all.parse().ok()).expect("its memory");
     cluster
         .lab
         .start_daemon(0, &["init", "--keep-memory", &format!("{}KiB", all_kib - (1_152 << 10))])
         .expect("a daemon");
     cluster.wait_ready(0);
+    cluster
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn who_borrows_memory_meets_its_own_cap_before_that_of_all() {
+    let cluster = small_node("loan");
+    let (a, b) = (Tenant::create(&cluster, "a", ""), Tenant::create(&cluster, "b", ""));
+    settle(&b, "--memory 320MiB", &holds(300));
+    a.start("small", "--memory 8MiB --wait", IDLE).ok();
+    let cap = || of_group(&cluster, 0, "memory", ["tenant-a/memory.limit_in_bytes", "tenant-a/memory.max"]);
+    poll::until("what b uses is not lent", PATIENCE, || (cap() == Some(320 << 20)).then_some(()));
+    a.start("large", "--memory 8MiB --restart never", &holds(325)).ok();
+    wait_told(&a, "out of memory: killed at the most that its node can lend");
+    b.cli("machine delete db --yes --wait").ok();
+    settle(&a, "--memory 500MiB", &holds(480));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn who_borrows_cpu_time_does_not_get_the_weight_of_others_guarantees() {
+    let cluster = Cluster::of(1, "weigh");
+    let weighs = |weights: [u64; 2]| {
+        of_group(&cluster, 0, "cpu", ["cpu.shares", "cpu.weight"]).filter(|weight| weights.contains(weight))
+    };
+    let (a, b) = (Tenant::create(&cluster, "a", ""), Tenant::create(&cluster, "b", ""));
+    let cores = "x ".repeat(std::thread::available_parallelism().map_or(1, usize::from));
+    let spin = format!("until [ -e /go ]; do sleep 0.1; done; for n in {cores}; do while :; do :; done & done; wait");
+    cluster.pack(0);
+    cluster.create(0, "busy", &[], &spin);
+    b.start("db", "--cpu 0.4 --wait", IDLE).ok();
+    a.start("hog", "--cpu 0.01 --wait", "while :; do :; done").ok();
+    poll::until("all weigh a tenth of a service", PATIENCE, || weighs([102, 10]));
+    // No core is idle, and no tenant gets more than its guarantee.
+    cluster.exec(0, "busy", &["/bin/sh", "-c", ": > /go"]).ok();
+    a.cli("machine delete hog --yes --wait").ok();
+    poll::until("all weigh as much as a service again", PATIENCE / 2, || weighs([1_024, 100]));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn who_takes_all_memory_loses_it() {
+    let cluster = small_node("pool");
     let (a, b) = (Tenant::create(&cluster, "a", ""), Tenant::create(&cluster, "b", ""));
     let db = settle(&b, "--memory 320MiB", &holds(300));
     let score = || fs::read_to_string(format!("/proc/{db}/oom_score_adj")).ok()?.trim().parse::<u32>().ok();
@@ -92,13 +141,11 @@ fn who_takes_all_memory_loses_it() {
 }
 
 /// Sets the processes that a host allows its daemon: machines may have three quarters of them. Waits until the node has noticed.
-fn allow_processes(cluster: &Cluster, at: usize, count: u32) {
+fn allow_processes(cluster: &Cluster, at: usize, count: u64) {
     let daemon = cluster.lab.daemon_pid(at).expect("a daemon").to_string();
     cluster.run_on(at, "prlimit", &["--pid", &daemon, &format!("--nproc={count}:")]).ok();
-    let status = cluster.get(at, "/v1/status").expect("it answers");
-    let group = format!("smartnode-{}", &status["node_id"].as_str().expect("an id")[..10]);
-    let cap = |root| fs::read_to_string(format!("/sys/fs/cgroup/{root}/{group}/pids.max")).ok()?.trim().parse().ok();
-    poll::until("the cap follows", PATIENCE, || ["", "pids"].map(cap).contains(&Some(count / 4 * 3)).then_some(()));
+    let cap = || of_group(cluster, at, "pids", ["pids.max"; 2]);
+    poll::until("the cap follows", PATIENCE, || cap().filter(|cap| *cap == count / 4 * 3));
 }
 
 #[test]

@@ -18,6 +18,7 @@ pub mod history;
 pub mod hosting;
 pub mod images;
 pub mod lease;
+pub mod lending;
 pub mod logs;
 pub mod moving;
 pub mod observed;

@@ -1,4 +1,4 @@
-//! Memory and processes that all machines of a node share: caps them together, and chooses who pays when they run short.
+//! CPU time, memory and processes that all machines of a node share: caps them together, and chooses who pays when they run short.
 //!
 //! Machines may use more memory than their guarantee while others do not need it. When it runs short, the kernel first reclaims
 //! pages, from machines above their guarantee before all others. If that is not enough, it kills a program: by default the largest
@@ -10,14 +10,17 @@ use std::time::Duration;
 use fabric::ids::MachineId;
 use fabric::model::Name;
 use smartnode_member::cluster::{Cluster, pause};
-use smartnode_runtime::{Observed, Pool};
+use smartnode_runtime::{Loans, Observed, Pool};
 use tokio::time::Instant;
 
 use super::hosting::Hosting;
 use crate::bounds::bar;
+use crate::lending::{Borrowers, Holding, memory_caps};
 
 /// Pause between two checks.
 const LOOK: Duration = Duration::from_secs(1);
+/// Caps of guarded tenants follow what others use at least this often, and at each check while memory is short.
+const LEND: Duration = Duration::from_secs(10);
 /// Memory is short when less is available than this part of what machines are offered, as a divisor.
 const SHORT_DIVISOR: u64 = 4;
 /// Scores, see [`smartnode_runtime::Runtime::expose`]: of a machine without a guarantee, of one above its guarantee while memory
@@ -28,10 +31,11 @@ const FIRST: u32 = 1_000;
 /// A machine that was stopped for its processes starts again after this.
 const BARRED: Duration = Duration::from_secs(60);
 
-/// Looks after both until the node stops.
+/// Looks after them until the node stops.
 pub async fn run(cluster: Cluster, hosting: Hosting) {
     let (offered, mut changes) = (hosting.offered.memory_bytes, hosting.runtime.watch());
     let (mut given, mut barred, mut was_short) = (BTreeMap::new(), BTreeMap::<MachineId, Instant>::new(), true);
+    let (mut borrowers, mut loans, mut lent_at) = (Borrowers::default(), Loans::default(), Instant::now());
     loop {
         let pool = hosting.runtime.pool(offered).unwrap_or_default();
         let of_host = Some(hosting.host.usage().memory_available_bytes).filter(|bytes| *bytes > 0);
@@ -39,13 +43,23 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
         let is_short = available < offered / SHORT_DIVISOR;
         let is_crowded =
             pool.processes > nearly(pool.processes_max) || pool.tenant_processes > nearly(pool.tenant_processes_max());
-        if is_short || was_short || is_crowded || changes.has_changed().unwrap_or(false) {
+        let cpu_millis = borrowers.look(Instant::now(), &pool);
+        let is_due = cpu_millis != loans.cpu_millis || (!pool.tenants.is_empty() && lent_at.elapsed() >= LEND);
+        if is_short || was_short || is_crowded || is_due || changes.has_changed().unwrap_or(false) {
             changes.mark_unchanged();
             let mut up = hosting.runtime.list().await.unwrap_or_default();
             up.retain(Observed::is_up);
+            loans = Loans { cpu_millis, memory_bytes: memory_caps(&holdings(&cluster, &up), offered) };
+            for tenant in pool.tenants.keys() {
+                // Its machines stay in its group when it is no longer guarded.
+                loans.memory_bytes.entry(tenant.clone()).or_insert(offered);
+            }
+            hosting.runtime.lend(&loans);
+            lent_at = Instant::now();
             give(&hosting, &up, &scores(&up, offered, is_short), &mut given).await;
             let is_ending = up.iter().any(|machine| barred.contains_key(&machine.id));
-            if let Some(machine) = (is_crowded && !is_ending).then(|| crowding(&cluster, &hosting, &up, pool)).flatten()
+            if let Some(machine) =
+                (is_crowded && !is_ending).then(|| crowding(&cluster, &hosting, &up, &pool)).flatten()
             {
                 let why = "it has most processes of a tenant that has used up its share on the node; it starts again in a minute";
                 bar(&cluster, &hosting, machine, Some(why.to_owned()));
@@ -57,9 +71,29 @@ pub async fn run(cluster: Cluster, hosting: Hosting) {
             .for_each(|(machine, _)| bar(&cluster, &hosting, machine, None));
         was_short = is_short;
         if !pause(&cluster, LOOK).await {
-            return;
+            // Machines run on, and nobody would give them their weight back.
+            return hosting.runtime.lend(&Loans::default());
         }
     }
+}
+
+/// The tenant whose share a machine uses, and whether that is guarded.
+fn whose(cluster: &Cluster, machine: MachineId) -> Option<(Name, bool)> {
+    let tenant = cluster.ledger.read(|state| state.machines.get(&machine).map(|it| it.tenant.clone()))?;
+    Some(cluster.ledger.bounds_of(&tenant).map_or((tenant, false), |bounds| (bounds.top, bounds.is_guarded)))
+}
+
+fn holdings(cluster: &Cluster, up: &[Observed]) -> Vec<Holding> {
+    let holding = |machine: &Observed| Holding {
+        tenant: whose(cluster, machine.id).and_then(|(tenant, is_guarded)| is_guarded.then_some(tenant)),
+        guaranteed_bytes: guaranteed(machine),
+        used_bytes: machine.status.memory_bytes,
+    };
+    up.iter().map(holding).collect()
+}
+
+fn guaranteed(machine: &Observed) -> u64 {
+    machine.limits.map_or(0, |limits| limits.resources.memory_bytes)
 }
 
 /// Gives machines the scores that they lack. `given` has those from before, each with the process that the machine had then.
@@ -83,7 +117,6 @@ async fn give(
 
 /// The scores of machines that share `offered` bytes.
 fn scores(up: &[Observed], offered: u64, is_short: bool) -> BTreeMap<MachineId, u32> {
-    let guaranteed = |machine: &Observed| machine.limits.map_or(0, |limits| limits.resources.memory_bytes);
     let borrowed = |machine: &Observed| machine.status.memory_bytes.saturating_sub(guaranteed(machine));
     let most = up.iter().map(borrowed).max().unwrap_or(0);
     let score = |machine: &Observed| match borrowed(machine) {
@@ -101,14 +134,10 @@ fn nearly(most: u64) -> u64 {
 
 /// The machine with most processes of the guarded tenant that has most, if that has more than an even share of them, or
 /// nearly all that it may have. Then even the tenant's own machines could not start, and so not move here.
-fn crowding(cluster: &Cluster, hosting: &Hosting, up: &[Observed], pool: Pool) -> Option<MachineId> {
+fn crowding(cluster: &Cluster, hosting: &Hosting, up: &[Observed], pool: &Pool) -> Option<MachineId> {
     let mut tenants: BTreeMap<(Name, bool), Vec<(u64, MachineId)>> = BTreeMap::new();
     for machine in up {
-        let Some(tenant) = cluster.ledger.read(|state| state.machines.get(&machine.id).map(|it| it.tenant.clone()))
-        else {
-            continue;
-        };
-        let whose = cluster.ledger.bounds_of(&tenant).map_or((tenant, false), |bounds| (bounds.top, bounds.is_guarded));
+        let Some(whose) = whose(cluster, machine.id) else { continue };
         tenants.entry(whose).or_default().push((hosting.runtime.processes(machine.id), machine.id));
     }
     let share = (pool.processes_max / tenants.len().max(1) as u64).min(nearly(pool.tenant_processes_max()));

@@ -46,7 +46,7 @@ use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot, watch};
 
-pub use cgroup::Pool;
+pub use cgroup::{CpuUse, Loans, Pool};
 use lease::LEASE_OVER;
 pub use secrets::{SecretFiles, SecretFilesV1};
 
@@ -485,6 +485,9 @@ pub trait Runtime: Send + Sync + Debug {
     fn pool(&self, _memory_bytes: u64) -> Option<Pool> {
         None
     }
+
+    /// Bounds what guarded tenants borrow. The end or start of a machine that is not guarded lifts the bound of CPU time.
+    fn lend(&self, _loans: &Loans) {}
 
     /// The processes and threads of a machine.
     fn processes(&self, _id: MachineId) -> u64 {

@@ -1,12 +1,12 @@
 //! Control groups: limits of a machine, freezing it, and counting what it used.
 //!
 //! One group per machine, `smartnode-<NodeId, short>/<machine id>`; groups without that prefix are never touched. Machines
-//! of a guarded tenant have `tenant-<name>` in between, which caps their processes together. The groups above a machine
-//! weigh as much as all machines in them are guaranteed, so that the guarantees hold against the rest of the host, too.
+//! of a guarded tenant have `tenant-<name>` in between, which caps their processes and their memory together.
 //! Guaranteed memory is reclaimed only when the kernel finds no other. With a hard floor (`memory.min`),
 //! machines would keep their caches while their neighbours are killed for lack of memory.
 #![expect(clippy::disallowed_methods, reason = "control group files are the kernel and not the data directory")]
 
+mod pool;
 mod v1;
 mod v2;
 
@@ -20,6 +20,8 @@ use fabric::model::{Name, Resources};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+pub use pool::{CpuUse, Loans, Pool};
+
 /// CPU time and memory that a machine has used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
@@ -29,28 +31,6 @@ pub struct Usage {
     pub memory_bytes: u64,
 }
 
-/// What all machines use together, and how much they may.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Pool {
-    /// Memory in use, caches included.
-    pub memory_bytes: u64,
-    /// Processes and threads.
-    pub processes: u64,
-    /// The most of them.
-    pub processes_max: u64,
-    /// Processes and threads of the guarded tenant that has most.
-    pub tenant_processes: u64,
-}
-
-impl Pool {
-    /// The most processes and threads of one guarded tenant.
-    pub fn tenant_processes_max(&self) -> u64 {
-        self.processes_max / TENANT_DIVISOR
-    }
-}
-
-/// The part of all machines' processes that a guarded tenant may have, as a divisor.
-const TENANT_DIVISOR: u64 = 2;
 /// The beginning of the name of a tenant's group.
 const TENANT: &str = "tenant-";
 
@@ -75,22 +55,6 @@ fn parents(group: &Path) -> (Option<&Path>, &Path) {
         Some(all) => (Some(parent), all),
         None => (None, parent),
     }
-}
-
-/// Caps the processes of a machine, and those of its tenant before the first of them starts.
-fn cap_processes(group: &Path, most: u32) -> io::Result<()> {
-    if let (Some(tenant), all) = parents(group) {
-        let of_all = read_number(&all.join("pids.max")).unwrap_or_else(processes_max);
-        write(&tenant.join("pids.max"), (of_all / TENANT_DIVISOR).to_string())?;
-    }
-    write(&group.join("pids.max"), most.to_string())
-}
-
-/// Processes that all machines may have: a quarter of the host's are left to the node and all else.
-fn processes_max() -> u64 {
-    let of_root = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NPROC).ok().map(|(most, _)| most);
-    let of_host = ["pid_max", "threads-max"].map(|name| read_number(&Path::new("/proc/sys/kernel").join(name)));
-    of_host.into_iter().chain([of_root]).flatten().min().unwrap_or(32_768) / 4 * 3
 }
 
 /// The control group of one machine.
@@ -184,48 +148,6 @@ impl Host {
             Host::V1(mounts) => Box::new(mounts.group(prefix, name)),
             Host::V2(mount) => Box::new(v2::group(mount, prefix, name)),
         }
-    }
-
-    /// The directories of the group above all machines: for memory, and for processes.
-    fn above(&self, prefix: &str) -> [PathBuf; 2] {
-        match self {
-            Host::V1(mounts) => mounts.of_pool().map(|mount| mount.join(prefix)),
-            Host::V2(mount) => [mount.join(prefix), mount.join(prefix)],
-        }
-    }
-
-    /// See [`crate::Runtime::pool`]. Machines that use more than `memory_bytes` already keep it: their cap follows them down.
-    pub fn pool(&self, prefix: &str, memory_bytes: u64) -> Option<Pool> {
-        let [memory, pids] = self.above(prefix);
-        let [used, cap] = match self {
-            Host::V1(_) => ["memory.usage_in_bytes", "memory.limit_in_bytes"],
-            Host::V2(_) => ["memory.current", "memory.max"],
-        }
-        .map(|file| memory.join(file));
-        let (used, had) = (read_number(&used)?, read_number(&cap).unwrap_or(u64::MAX));
-        // The kernel counts in pages.
-        let wanted = memory_bytes.max(had.min(used + used / 8)) & !0xffff;
-        let tenants: Vec<PathBuf> = groups_in(&pids).into_iter().filter(|group| is_of_tenant(group)).collect();
-        let count = |group: &PathBuf| read_number(&group.join("pids.current"));
-        let pool = Pool {
-            memory_bytes: used,
-            processes: count(&pids)?,
-            processes_max: processes_max(),
-            tenant_processes: tenants.iter().filter_map(count).max().unwrap_or(0),
-        };
-        let of_tenants = tenants.iter().map(|tenant| (tenant.join("pids.max"), pool.tenant_processes_max()));
-        for (file, most) in [(cap, wanted), (pids.join("pids.max"), pool.processes_max)].into_iter().chain(of_tenants) {
-            if read_number(&file) != Some(most) {
-                // The group may have gone with its last machine.
-                let _ = write(&file, most.to_string());
-            }
-        }
-        Some(pool)
-    }
-
-    /// The processes and threads in the group of a machine.
-    pub fn processes(&self, prefix: &str, name: &str) -> u64 {
-        read_number(&self.above(prefix)[1].join(name).join("pids.current")).unwrap_or(0)
     }
 
     /// Names of the groups of machines below `prefix`.
@@ -406,61 +328,15 @@ fn sum_up(above: &Path, file: &str, of: impl Fn(u64) -> u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Cores that this process may use.
-fn cores() -> u64 {
-    std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
-}
-
-/// Weight of the parent group of all machines. `sum` is the weight that they are guaranteed, and `usual` is that of one
-/// core. The rest of the host competes as one service does, with the weight `usual`.
-///
-/// The weight is so high that machines get what they are guaranteed beside a busy service, but at least a tenth of the
-/// host is left to services, since the fabric itself is one. It is never below that of one service, since machines may
-/// use more than they are guaranteed.
-fn weight_of_all(sum: u64, usual: u64, cores: u64) -> u64 {
-    let host = usual * cores;
-    let left = host.saturating_sub(sum).max(host / 10).clamp(1, usual);
-    (sum.saturating_mul(usual) / left).max(usual)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn machines_get_what_they_are_guaranteed_beside_a_busy_service() {
-        for (guaranteed, cores) in [(10, 1), (90, 1), (150, 2), (180, 2), (100, 8), (700, 8), (6_300, 64)] {
-            let weight = weight_of_all(guaranteed, 100, cores);
-            // In hundredths of a core, as the kernel divides them between the two.
-            let share = 100 * cores * weight / (weight + 100);
-            assert!(share >= guaranteed, "{guaranteed} of {cores} cores: {share}");
-        }
-        assert_eq!(weight_of_all(150, 100, 2), 300);
-        assert_eq!(weight_of_all(1_536, 1_024, 2), 3_072, "shares of version 1 mean the same");
-        assert_eq!(weight_of_all(0, 100, 4), 100);
-        assert_eq!(weight_of_all(200, 100, 2), 1_000, "a host that is given away whole keeps a tenth");
-    }
 
     #[test]
     fn a_process_is_the_machines_whose_group_it_is_in() {
         let of = |groups: &str| is_in(groups, "smartnode-01", "aa");
         assert!(of("5:pids:/smartnode-01/aa\n0::/\n") && of("0::/outer/smartnode-01/aa/init.scope\n"));
         assert!(!of("0::/smartnode-01/bb/smartnode-01/aa\n") && !of("0::/smartnode-02/aa\n") && !of(""));
-    }
-
-    #[test]
-    fn machines_of_a_guarded_tenant_share_a_group_with_half_of_all_processes() {
-        let mount = tempfile::tempdir().unwrap();
-        let (all, acme) = (mount.path().join("all"), "acme".parse().unwrap());
-        let names = [name(MachineId([1; 16]), None), name(MachineId([2; 16]), Some(&acme))];
-        // A machine may make groups of any name within its own.
-        names.iter().for_each(|name| make(&all.join(name).join("tenant-own")).unwrap());
-        write(&all.join("pids.max"), "900").unwrap();
-        names.iter().for_each(|name| cap_processes(&all.join(name), 1_024).unwrap());
-        let caps = ["", "tenant-acme", &names[0], &names[1]].map(|name| read_number(&all.join(name).join("pids.max")));
-        assert_eq!(caps, [900, 450, 1_024, 1_024].map(Some));
-        assert_eq!(Host::V2(mount.path().to_owned()).names("all"), names);
-        assert_eq!(machine_of(&names[1]), MachineId([2; 16]).to_string());
     }
 
     #[test]

@@ -7,10 +7,8 @@ use std::path::{Path, PathBuf};
 
 use fabric::model::Resources;
 
-use super::{
-    Group, Usage, cap_processes, cores, make, parents, read_field, read_number, read_pids, sum_up, unmake,
-    weight_of_all, write,
-};
+use super::pool::{Weights, cap_processes, raise_cap};
+use super::{Group, Usage, make, parents, read_field, read_number, read_pids, unmake, write};
 
 /// Where the controllers are mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,9 +56,9 @@ impl Mounts {
         all
     }
 
-    /// The mounts for memory and for processes.
-    pub(super) fn of_pool(&self) -> [&Path; 2] {
-        [&self.memory, &self.pids]
+    /// The mounts for memory, processes, weights and CPU time.
+    pub(super) fn of_pool(&self) -> [&Path; 4] {
+        [&self.memory, &self.pids, &self.cpu, &self.cpuacct]
     }
 
     pub(super) fn group(&self, prefix: &str, name: &str) -> V1 {
@@ -88,32 +86,25 @@ pub(super) struct V1 {
 }
 
 const PERIOD_MICROS: u64 = 100_000;
-/// Shares of one core, and those that a service has by default.
-const SHARES: u64 = 1_024;
-/// Maximum shares of a group.
-const SHARES_MAX: u64 = 262_144;
-
-impl V1 {
-    /// Sets the weights of the groups above to what the machines in them are guaranteed.
-    fn weigh_all(&self) -> io::Result<()> {
-        let (tenant, all) = parents(&self.cpu);
-        let of_tenant = tenant.map_or(Ok(()), |tenant| sum_up(tenant, "cpu.shares", |sum| sum.clamp(2, SHARES_MAX)));
-        sum_up(all, "cpu.shares", |sum| weight_of_all(sum, SHARES, cores()).min(SHARES_MAX)).and(of_tenant)
-    }
-}
+pub(super) const WEIGHTS: Weights = Weights { file: "cpu.shares", usual: 1_024, least: 2, most: 262_144 };
 
 impl Group for V1 {
     fn create(&self, limits: &Resources) -> io::Result<()> {
         self.dirs.iter().try_for_each(|dir| make(dir))?;
-        let shares = (u64::from(limits.cpu_millis) * SHARES / 1000).max(2);
+        let shares = (u64::from(limits.cpu_millis) * WEIGHTS.usual / 1000).max(WEIGHTS.least);
         write(&self.cpu.join("cpu.shares"), shares.to_string())?;
-        self.weigh_all()?;
+        WEIGHTS.weigh_above(&self.cpu)?;
         if let Some(cap) = limits.burst_cpu_millis {
             let quota = (u64::from(cap) * PERIOD_MICROS / 1000).max(1000);
             write(&self.cpu.join("cpu.cfs_period_us"), PERIOD_MICROS.to_string())?;
             write(&self.cpu.join("cpu.cfs_quota_us"), quota.to_string())?;
         }
         write(&self.memory.join("memory.soft_limit_in_bytes"), limits.memory_bytes.to_string())?;
+        if let (Some(tenant), _) = parents(&self.memory) {
+            // The guarantees of its other machines cannot be read: newer kernels do not keep soft limits.
+            let used = read_number(&tenant.join("memory.usage_in_bytes")).unwrap_or(0);
+            raise_cap(&tenant.join("memory.limit_in_bytes"), used + limits.memory_bytes)?;
+        }
         if let Some(cap) = limits.burst_memory_bytes {
             write(&self.memory.join("memory.limit_in_bytes"), cap.to_string())?;
             // The file is absent if the kernel does not account swap.
@@ -180,7 +171,7 @@ impl Group for V1 {
         self.dirs.iter().try_for_each(|dir| unmake(dir))?;
         // The parent group is gone with the last machine. If this fails, it weighs too much until the next machine
         // starts, which does little harm.
-        let _ = self.weigh_all();
+        let _ = WEIGHTS.weigh_above(&self.cpu);
         Ok(())
     }
 }

@@ -7,10 +7,8 @@ use std::path::{Path, PathBuf};
 
 use fabric::model::Resources;
 
-use super::{
-    Group, Usage, cap_processes, cores, groups_in, make, parents, read_field, read_number, read_pids, sum_up, unmake,
-    weight_of_all, write,
-};
+use super::pool::{Weights, cap_processes, raise_cap};
+use super::{Group, Usage, groups_in, make, parents, read_field, read_number, read_pids, sum_up, unmake, write};
 
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
@@ -56,15 +54,12 @@ fn delegate(group: &Path) -> io::Result<()> {
 
 /// `cpu.weight` (1 to 10,000, by default 100) for what version 1 calls shares (1024 per core).
 fn weight(cpu_millis: u32) -> u64 {
-    (u64::from(cpu_millis) * WEIGHT / 1000).clamp(1, WEIGHT_MAX)
+    (u64::from(cpu_millis) * WEIGHTS.usual / 1000).clamp(WEIGHTS.least, WEIGHTS.most)
 }
 
-/// Weight of one core, and that which a service has by default.
-const WEIGHT: u64 = 100;
+pub(super) const WEIGHTS: Weights = Weights { file: "cpu.weight", usual: 100, least: 1, most: 10_000 };
 /// Maximum weight for BFQ, which has a file of its own.
 const BFQ_WEIGHT_MAX: u64 = 1_000;
-/// Maximum weight of a group.
-const WEIGHT_MAX: u64 = 10_000;
 
 /// Only has an effect if the host shares its disks by weight, with BFQ or io.cost.
 fn weigh_disks(group: &Path, weight: u64) {
@@ -72,12 +67,11 @@ fn weigh_disks(group: &Path, weight: u64) {
     let _ = write(&group.join("io.bfq.weight"), weight.min(BFQ_WEIGHT_MAX).to_string());
 }
 
-/// Gives the group of a tenant what its machines are guaranteed together.
+/// Gives the group of a tenant, which has its weight, what else its machines are guaranteed together.
 fn guarantee_tenant(group: &Path) -> io::Result<()> {
+    weigh_disks(group, read_number(&group.join(WEIGHTS.file)).unwrap_or(WEIGHTS.usual));
     sum_up(group, "memory.low", |sum| sum)?;
-    sum_up(group, "cpu.weight", |sum| sum.clamp(1, WEIGHT_MAX))?;
-    weigh_disks(group, read_number(&group.join("cpu.weight")).unwrap_or(WEIGHT));
-    Ok(())
+    raise_cap(&group.join("memory.max"), read_number(&group.join("memory.low")).unwrap_or(0))
 }
 
 impl V2 {
@@ -94,9 +88,8 @@ impl V2 {
     fn guarantee_all(&self) -> io::Result<()> {
         self.convert_floors();
         let (tenant, all) = parents(&self.dir);
-        let of_tenant = tenant.map_or(Ok(()), guarantee_tenant);
-        sum_up(all, "memory.low", |sum| sum)?;
-        sum_up(all, "cpu.weight", |sum| weight_of_all(sum, WEIGHT, cores()).min(WEIGHT_MAX)).and(of_tenant)
+        let below = WEIGHTS.weigh_above(&self.dir).and(tenant.map_or(Ok(()), guarantee_tenant));
+        sum_up(all, "memory.low", |sum| sum).and(below)
     }
 
     /// Machines that earlier versions have started have a floor in place of a guarantee. This gives them a guarantee,

@@ -471,6 +471,10 @@ impl Runtime for ContainerRuntime {
         self.shared.host.pool(&self.shared.prefix, memory_bytes)
     }
 
+    fn lend(&self, loans: &crate::Loans) {
+        self.shared.host.lend(&self.shared.prefix, loans);
+    }
+
     fn processes(&self, id: MachineId) -> u64 {
         self.shared.host.processes(&self.shared.prefix, &self.shared.group_name(id))
     }

@@ -1,0 +1,279 @@
+//! The groups above machines, that of all and those of guarded tenants: their caps, their weights, and what they use.
+//!
+//! They weigh as much as all machines in them are guaranteed, so that the guarantees hold against the rest of the host,
+//! too. But a machine that runs while the others rest has that whole weight, and would outweigh the daemon with it. So
+//! the daemon lowers the weight of all while guarded tenants borrow: see [`Loans`].
+#![expect(clippy::disallowed_methods, reason = "control group files are the kernel and not the data directory")]
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use fabric::model::Name;
+use nix::unistd::{Pid, SysconfVar, sysconf};
+
+use super::{Host, TENANT, groups_in, parents, read_field, read_number, sum_up, write};
+
+/// What all machines use together, and how much they may.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Pool {
+    /// Memory in use, caches included.
+    pub memory_bytes: u64,
+    /// Processes and threads.
+    pub processes: u64,
+    /// The most of them.
+    pub processes_max: u64,
+    /// Processes and threads of the guarded tenant that has most.
+    pub tenant_processes: u64,
+    /// The guarded tenants that have machines here.
+    pub tenants: BTreeMap<Name, CpuUse>,
+    /// Time in which the node's cores have been idle, in microseconds. Read only while there are such tenants.
+    pub idle_micros: u64,
+}
+
+impl Pool {
+    /// The most processes and threads of one guarded tenant.
+    pub fn tenant_processes_max(&self) -> u64 {
+        self.processes_max / TENANT_DIVISOR
+    }
+}
+
+/// The CPU of a guarded tenant's machines together.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CpuUse {
+    /// What they are guaranteed, in thousandths of a core.
+    pub guaranteed_millis: u64,
+    /// CPU time so far, in microseconds.
+    pub used_micros: u64,
+}
+
+/// Bounds of what guarded tenants take beyond their guarantees.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Loans {
+    /// Beside the host's own programs, all machines together weigh at most as much as this guarantee, in thousandths of a core.
+    pub cpu_millis: Option<u64>,
+    /// The memory that each tenant's machines may use together.
+    pub memory_bytes: BTreeMap<Name, u64>,
+}
+
+/// The part of all machines' processes that a guarded tenant may have, as a divisor.
+const TENANT_DIVISOR: u64 = 2;
+
+/// How a version of control groups weighs CPU time.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Weights {
+    pub file: &'static str,
+    /// The weight of one core, and that which a service has by default.
+    pub usual: u64,
+    /// The range that the kernel takes.
+    pub least: u64,
+    pub most: u64,
+}
+
+impl Weights {
+    /// Sets the weight of the group above that of a machine. With a guarded machine, the weight of all is left to the
+    /// daemon: a tenant could otherwise undo [`Loans`] by restarts.
+    pub fn weigh_above(self, group: &Path) -> io::Result<()> {
+        match parents(group) {
+            (Some(tenant), _) => sum_up(tenant, self.file, |sum| sum.clamp(self.least, self.most)),
+            (None, all) => self.weigh_all(all, None),
+        }
+    }
+
+    fn weigh_all(self, all: &Path, most_millis: Option<u64>) -> io::Result<()> {
+        let most = most_millis.map_or(self.most, |millis| (millis * self.usual / 1_000).clamp(self.least, self.most));
+        sum_up(all, self.file, |sum| weight_of_all(sum, self.usual, cores()).min(most))
+    }
+}
+
+impl Host {
+    /// The directories of the group above all machines: for memory, processes, weights and CPU time.
+    fn above(&self, prefix: &str) -> [PathBuf; 4] {
+        match self {
+            Host::V1(mounts) => mounts.of_pool(),
+            Host::V2(mount) => [mount.as_path(); 4],
+        }
+        .map(|mount| mount.join(prefix))
+    }
+
+    fn weights(&self) -> Weights {
+        match self {
+            Host::V1(_) => super::v1::WEIGHTS,
+            Host::V2(_) => super::v2::WEIGHTS,
+        }
+    }
+
+    /// Caps the memory of a group, and returns what it uses. One that uses more already keeps it: its cap follows it down.
+    fn cap_memory(&self, group: &Path, bytes: u64) -> Option<u64> {
+        let [used, cap] = match self {
+            Host::V1(_) => ["memory.usage_in_bytes", "memory.limit_in_bytes"],
+            Host::V2(_) => ["memory.current", "memory.max"],
+        }
+        .map(|file| group.join(file));
+        let (used, had) = (read_number(&used)?, read_number(&cap).unwrap_or(u64::MAX));
+        // The kernel counts in pages.
+        set(&cap, bytes.max(had.min(used + used / 8)) & !0xffff);
+        Some(used)
+    }
+
+    /// See [`crate::Runtime::pool`].
+    pub fn pool(&self, prefix: &str, memory_bytes: u64) -> Option<Pool> {
+        let [memory, pids, cpu, times] = self.above(prefix);
+        let count = |group: &Path| read_number(&group.join("pids.current"));
+        let memory_bytes = self.cap_memory(&memory, memory_bytes)?;
+        let mut pool =
+            Pool { memory_bytes, processes: count(&pids)?, processes_max: processes_max(), ..Pool::default() };
+        set(&pids.join("pids.max"), pool.processes_max);
+        for group in groups_in(&pids) {
+            let Some(name) = group.file_name().and_then(|name| name.to_str()) else { continue };
+            let Some(Ok(tenant)) = name.strip_prefix(TENANT).map(str::parse) else { continue };
+            set(&group.join("pids.max"), pool.tenant_processes_max());
+            pool.tenant_processes = pool.tenant_processes.max(count(&group).unwrap_or(0));
+            pool.tenants.extend(self.cpu_use(&cpu.join(name), &times.join(name)).map(|cpu| (tenant, cpu)));
+        }
+        if !pool.tenants.is_empty() {
+            pool.idle_micros = idle_micros().unwrap_or(0);
+        }
+        Some(pool)
+    }
+
+    fn cpu_use(&self, cpu: &Path, times: &Path) -> Option<CpuUse> {
+        let used_micros = match self {
+            Host::V1(_) => read_number(&times.join("cpuacct.usage"))? / 1_000,
+            Host::V2(_) => read_field(&times.join("cpu.stat"), "usage_usec")?,
+        };
+        let Weights { file, usual, .. } = self.weights();
+        Some(CpuUse { guaranteed_millis: read_number(&cpu.join(file))? * 1_000 / usual, used_micros })
+    }
+
+    /// See [`crate::Runtime::lend`]. Errors do not matter: a group may have gone with its last machine.
+    pub fn lend(&self, prefix: &str, loans: &Loans) {
+        let [memory, _, cpu, _] = self.above(prefix);
+        let _ = self.weights().weigh_all(&cpu, loans.cpu_millis);
+        for (tenant, bytes) in &loans.memory_bytes {
+            self.cap_memory(&memory.join(format!("{TENANT}{tenant}")), *bytes);
+        }
+    }
+
+    /// The processes and threads in the group of a machine.
+    pub fn processes(&self, prefix: &str, name: &str) -> u64 {
+        read_number(&self.above(prefix)[1].join(name).join("pids.current")).unwrap_or(0)
+    }
+}
+
+/// Writes a number that a control file lacks. Its group may have gone with its last machine.
+fn set(file: &Path, number: u64) {
+    if read_number(file) != Some(number) {
+        let _ = write(file, number.to_string());
+    }
+}
+
+/// Raises a tenant's cap of memory to `least`: a new machine does not wait for the daemon to make room for its guarantee.
+pub(super) fn raise_cap(cap: &Path, least: u64) -> io::Result<()> {
+    if read_number(cap).is_some_and(|had| had < least) { write(cap, least.to_string()) } else { Ok(()) }
+}
+
+fn idle_micros() -> Option<u64> {
+    let own = nix::sched::sched_getaffinity(Pid::from_raw(0)).ok()?;
+    let ticks = idle_ticks(&std::fs::read_to_string("/proc/stat").ok()?, |core| own.is_set(core).unwrap_or(false));
+    Some(ticks * (1_000_000 / u64::try_from(sysconf(SysconfVar::CLK_TCK).ok()??).ok()?))
+}
+
+/// The ticks in which these cores were idle or waited for a disk, by the text of `/proc/stat`.
+fn idle_ticks(stat: &str, is_own: impl Fn(usize) -> bool) -> u64 {
+    let cores = stat.lines().filter_map(|line| line.strip_prefix("cpu")?.split_once(' '));
+    let own = cores.filter(|(core, _)| core.parse().is_ok_and(&is_own));
+    own.flat_map(|(_, ticks)| ticks.split(' ').skip(3).take(2).filter_map(|ticks| ticks.parse::<u64>().ok())).sum()
+}
+
+/// Caps the processes of a machine, and those of its tenant before the first of them starts.
+pub(super) fn cap_processes(group: &Path, most: u32) -> io::Result<()> {
+    if let (Some(tenant), all) = parents(group) {
+        let of_all = read_number(&all.join("pids.max")).unwrap_or_else(processes_max);
+        write(&tenant.join("pids.max"), (of_all / TENANT_DIVISOR).to_string())?;
+    }
+    write(&group.join("pids.max"), most.to_string())
+}
+
+/// Processes that all machines may have: a quarter of the host's are left to the node and all else.
+fn processes_max() -> u64 {
+    let of_root = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NPROC).ok().map(|(most, _)| most);
+    let of_host = ["pid_max", "threads-max"].map(|name| read_number(&Path::new("/proc/sys/kernel").join(name)));
+    of_host.into_iter().chain([of_root]).flatten().min().unwrap_or(32_768) / 4 * 3
+}
+
+/// Cores that this process may use.
+fn cores() -> u64 {
+    std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
+}
+
+/// Weight of the parent group of all machines. `sum` is the weight that they are guaranteed, and `usual` is that of one
+/// core. The rest of the host competes as one service does, with the weight `usual`.
+///
+/// The weight is so high that machines get what they are guaranteed beside a busy service, but at least a tenth of the
+/// host is left to services, since the fabric itself is one. It is never below that of one service, since machines may
+/// use more than they are guaranteed.
+fn weight_of_all(sum: u64, usual: u64, cores: u64) -> u64 {
+    let host = usual * cores;
+    let left = host.saturating_sub(sum).max(host / 10).clamp(1, usual);
+    (sum.saturating_mul(usual) / left).max(usual)
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::ids::MachineId;
+
+    use super::super::{machine_of, make, name};
+    use super::*;
+
+    #[test]
+    fn machines_get_what_they_are_guaranteed_beside_a_busy_service() {
+        for (guaranteed, cores) in [(10, 1), (90, 1), (150, 2), (180, 2), (100, 8), (700, 8), (6_300, 64)] {
+            let weight = weight_of_all(guaranteed, 100, cores);
+            // In hundredths of a core, as the kernel divides them between the two.
+            let share = 100 * cores * weight / (weight + 100);
+            assert!(share >= guaranteed, "{guaranteed} of {cores} cores: {share}");
+        }
+        assert_eq!(weight_of_all(150, 100, 2), 300);
+        assert_eq!(weight_of_all(1_536, 1_024, 2), 3_072, "shares of version 1 mean the same");
+        assert_eq!(weight_of_all(0, 100, 4), 100);
+        assert_eq!(weight_of_all(200, 100, 2), 1_000, "a host that is given away whole keeps a tenth");
+    }
+
+    #[test]
+    fn machines_of_a_guarded_tenant_share_a_group_with_half_of_all_processes() {
+        let mount = tempfile::tempdir().unwrap();
+        let (all, acme) = (mount.path().join("all"), "acme".parse().unwrap());
+        let names = [name(MachineId([1; 16]), None), name(MachineId([2; 16]), Some(&acme))];
+        // A machine may make groups of any name within its own.
+        names.iter().for_each(|name| make(&all.join(name).join("tenant-own")).unwrap());
+        write(&all.join("pids.max"), "900").unwrap();
+        names.iter().for_each(|name| cap_processes(&all.join(name), 1_024).unwrap());
+        let caps = ["", "tenant-acme", &names[0], &names[1]].map(|name| read_number(&all.join(name).join("pids.max")));
+        assert_eq!(caps, [900, 450, 1_024, 1_024].map(Some));
+        assert_eq!(Host::V2(mount.path().to_owned()).names("all"), names);
+        assert_eq!(machine_of(&names[1]), MachineId([2; 16]).to_string());
+    }
+
+    #[test]
+    fn a_tenants_cap_follows_its_use_down_and_is_raised_for_a_guarantee() {
+        let mount = tempfile::tempdir().unwrap();
+        let (host, tenant) = (Host::V2(mount.path().to_owned()), mount.path().join("all/tenant-acme"));
+        make(&tenant).unwrap();
+        let loans = Loans { cpu_millis: None, memory_bytes: [("acme".parse().unwrap(), 32 << 20)].into() };
+        let cap = || read_number(&tenant.join("memory.max")).map(|bytes| bytes >> 20);
+        for (used, wanted) in [(80, 90), (88, 90), (8, 32)] {
+            write(&tenant.join("memory.current"), (used << 20).to_string()).unwrap();
+            host.lend("all", &loans);
+            assert_eq!(cap(), Some(wanted));
+        }
+        [64, 48].into_iter().for_each(|least| raise_cap(&tenant.join("memory.max"), least << 20).unwrap());
+        assert_eq!(cap(), Some(64));
+    }
+
+    #[test]
+    fn only_the_nodes_own_cores_count_as_idle() {
+        let stat = "cpu  9 9 9 330 33 9\ncpu0 1 1 1 10 1 1\ncpu1 1 1 1 20 2 1\ncpu12 1 1 1 300 30 1\nctxt 1 1 1 1 1\n";
+        assert_eq!(idle_ticks(stat, |core| core != 1), 341);
+    }
+}
