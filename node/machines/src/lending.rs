@@ -39,7 +39,9 @@ impl Borrowers {
         let (then, before) = self.before.replace((now, pool.clone()))?;
         let millis = |micros: u64| micros / ((now - then).as_millis() as u64).max(1);
         let excess = |(tenant, cpu): (&Name, &CpuUse)| {
-            let used = millis(cpu.used_micros.saturating_sub(before.tenants.get(tenant)?.used_micros));
+            // A tenant that is new here has used all its time since the last look.
+            let had = before.tenants.get(tenant).map_or(0, |cpu| cpu.used_micros);
+            let used = millis(cpu.used_micros.saturating_sub(had));
             (used > cpu.guaranteed_millis).then(|| (used - cpu.guaranteed_millis, cpu.guaranteed_millis))
         };
         let above: Vec<(u64, u64)> = pool.tenants.iter().filter_map(excess).collect();
@@ -110,6 +112,14 @@ mod tests {
     fn all_weigh_as_much_as_the_borrower_while_it_gets_more_than_its_guarantee() {
         assert_eq!(weights(500, &[(550, 0), (900, 0), (550, 0), (400, 0)]), [None, Some(500), Some(500), None]);
         assert_eq!(weights(10, &[(900, 0)]), [Some(LITTLE_MILLIS)]);
+    }
+
+    #[test]
+    fn a_tenant_that_is_new_on_the_node_is_judged_at_the_first_look() {
+        let (mut borrowers, now) = (Borrowers::default(), Instant::now());
+        borrowers.look(now, &Pool::default());
+        let tenants = [("acme".parse().unwrap(), CpuUse { guaranteed_millis: 200, used_micros: 500_000 })].into();
+        assert_eq!(borrowers.look(now + Duration::from_secs(1), &Pool { tenants, ..Pool::default() }), Some(200));
     }
 
     #[test]
