@@ -84,9 +84,16 @@ fn whose(cluster: &Cluster, machine: MachineId) -> Option<(Name, bool)> {
 }
 
 fn holdings(cluster: &Cluster, up: &[Observed]) -> Vec<Holding> {
+    // A guest that fills its memory must not be killed for its QEMU's.
+    let of_qemu = |machine: &Observed| {
+        cluster.ledger.read(|state| {
+            let spec = state.machines.get(&machine.id).map(|it| &it.spec).filter(|spec| spec.options.is_vm());
+            spec.map_or(0, |spec| spec.guest_cap_bytes() - spec.guest_memory_bytes())
+        })
+    };
     let holding = |machine: &Observed| Holding {
         tenant: whose(cluster, machine.id).and_then(|(tenant, is_guarded)| is_guarded.then_some(tenant)),
-        guaranteed_bytes: guaranteed(machine),
+        guaranteed_bytes: guaranteed(machine) + of_qemu(machine),
         used_bytes: machine.status.memory_bytes,
     };
     up.iter().map(holding).collect()
