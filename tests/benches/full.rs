@@ -31,11 +31,12 @@ pub fn day(voice: &Voice) -> Result<Vec<Row>> {
     let mut memory = Row::new("full-memory", "share of the offered memory that its machines use", "%", &least);
     let what = "p99 of a guaranteed database's transactions in that cluster, in that of the database alone";
     let mut p99 = Row::new("full", what, "x", &[Aim::at_most(Statistic::Median, 1.5)]);
-    let cluster = &small_nodes()?;
+    let cluster = &small_nodes(None)?;
     cluster.pack_postgres(0);
     cluster.create_postgres(0, "db", PORT, &words("--node n1 --cpu 0.5 --memory 256MiB --volume data:/data"));
     cluster.fill_postgres(0, PORT, 5);
-    let alone = (0..ROUNDS[0]).map(|_| minute(cluster)).sum::<Result<f64>>()? / ROUNDS[0] as f64;
+    // The best minute counts: the first one may still wait for what the filling has written.
+    let alone = (0..ROUNDS[0]).try_fold(f64::MAX, |best, _| minute(cluster).map(|p99| p99.min(best)))?;
     let node = cluster.get(0, "/v1/nodes/n1").context("a node")?;
     let [millis, bytes] =
         ["cpu_millis", "memory_bytes"].map(|name| node["capacity"][name].as_u64().unwrap_or_default());

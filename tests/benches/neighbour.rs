@@ -1,20 +1,23 @@
 //! A database beside a tenant that takes, within its rights and with ordinary programs, all that it can get.
 
 use std::net::{SocketAddr, TcpStream};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
+use nix::unistd::Pid;
 use smartnode_tests::machines::{IDLE, pid};
 use smartnode_tests::report::{Aim, Row, Statistic};
 use smartnode_tests::tenants::{Tenant, words};
-use smartnode_tests::{Cluster, http};
+use smartnode_tests::{Cluster, http, poll};
 
 use crate::Voice;
 
 pub const PORT: u16 = 5_432;
-/// Rounds of a minute, alone and beside the other tenant.
-const ROUNDS: [usize; 2] = [3, 10];
+/// Rounds of a minute: alone, beside the other tenant, and alone again, since the host's own speed drifts.
+const ROUNDS: [usize; 3] = [2, 10, 1];
 /// Memory that each node has for itself and its machines: the three share this host.
 const NODE_KIB: u64 = 2 << 20;
 
@@ -39,11 +42,12 @@ const HOGS: [(&str, &str, &str); 6] = [
 /// The p99 of a minute of transactions, in milliseconds.
 pub fn minute(cluster: &Cluster) -> Result<f64> {
     let logs = tempfile::tempdir()?;
-    let ran = cluster
-        .pgbench(0, PORT)
-        .args(words("--client 4 --rate 100 --time 60 --log"))
-        .current_dir(logs.path())
-        .output()?;
+    let mut client = cluster.pgbench(0, PORT);
+    client.args(words("--client 4 --rate 100 --time 60 --log")).current_dir(logs.path());
+    let client = client.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+    // It stands for a program on another computer, which does not wait for this one's cores.
+    cluster.run_on(0, "renice", &["-n", "-20", "-p", &client.id().to_string()]).ok();
+    let ran = client.wait_with_output()?;
     ensure!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
     let log = std::fs::read_to_string(std::fs::read_dir(logs.path())?.next().context("a log")??.path())?;
     let mut took: Vec<u64> = log.lines().filter_map(|line| line.split(' ').nth(2)?.parse().ok()).collect();
@@ -78,8 +82,30 @@ fn take_all(cluster: &Cluster, greedy: &Tenant<'_>, is_over: &AtomicBool) -> Res
     Ok(())
 }
 
-/// Three nodes, of which the first is a front door.
-pub fn small_nodes() -> Result<Cluster> {
+/// The cores that this thread may use. It gets them all back at the end.
+pub struct Cores(CpuSet);
+
+impl Cores {
+    const OWN: Pid = Pid::from_raw(0);
+
+    /// Keeps this thread and what it starts from now on to the first half of them, or the second.
+    fn keep_to(&self, half: usize) -> Result<()> {
+        let all: Vec<usize> = (0..CpuSet::count()).filter(|core| self.0.is_set(*core) == Ok(true)).collect();
+        let mut chosen = CpuSet::new();
+        let cores = all.chunks(all.len().div_ceil(2)).nth(half).context("this needs two cores")?;
+        cores.iter().try_for_each(|core| chosen.set(*core))?;
+        Ok(sched_setaffinity(Self::OWN, &chosen)?)
+    }
+}
+
+impl Drop for Cores {
+    fn drop(&mut self) {
+        let _ = sched_setaffinity(Self::OWN, &self.0);
+    }
+}
+
+/// Three nodes, of which the first is a front door. With `cores`, it has half of them to itself, as a host has its own.
+pub fn small_nodes(cores: Option<&Cores>) -> Result<Cluster> {
     let mut cluster = Cluster::hosts(3, "bgreed");
     let all_kib: u64 =
         std::fs::read_to_string("/proc/meminfo")?.split_whitespace().nth(1).context("memory")?.parse()?;
@@ -87,7 +113,10 @@ pub fn small_nodes() -> Result<Cluster> {
         cluster.path("smartnode.toml"),
         format!("front_door = true\nkeep_memory = \"{}KiB\"\n", all_kib.saturating_sub(NODE_KIB)),
     )?;
-    cluster.form();
+    cores.map_or(Ok(()), |cores| cores.keep_to(0))?;
+    cluster.init();
+    cores.map_or(Ok(()), |cores| cores.keep_to(1))?;
+    cluster.join_all();
     for daemon in (0..3).filter_map(|at| cluster.lab.daemon_pid(at)) {
         cluster.run_on(0, "prlimit", &["--pid", &daemon.to_string(), "--nproc=1200:"]).ok();
     }
@@ -99,10 +128,11 @@ pub fn story(voice: &Voice) -> Result<Vec<Row>> {
     let what =
         "p99 of a database's transactions beside a tenant that takes all it can get, in that of the database alone";
     let mut row = Row::new("neighbour", what, "x", &[Aim::at_most(Statistic::Median, 1.5)]);
-    let cluster = &small_nodes()?;
+    let cores = Cores(sched_getaffinity(Cores::OWN)?);
+    let cluster = &small_nodes(Some(&cores))?;
     cluster.pack_postgres(0);
     cluster.cli(0, &words("domain add example.org")).ok();
-    let flags = "--node n1 --cpu 1 --memory 512MiB --volume data:/data --domain db.example.org=5432 --secret word=/proc/sys/kernel/ostype";
+    let flags = "--node n1 --cpu 0.8 --memory 512MiB --volume data:/data --domain db.example.org=5432 --secret word=/proc/sys/kernel/ostype";
     cluster.create_postgres(0, "db", PORT, &words(flags));
     cluster.fill_postgres(0, PORT, 5);
     let (before, greedy) = (
@@ -110,7 +140,6 @@ pub fn story(voice: &Voice) -> Result<Vec<Row>> {
         Tenant::create(cluster, "greedy", "--ports 1-5000,9000-9007 --limit machine-disk=256MiB"),
     );
     let mut alone = (0..ROUNDS[0]).map(|_| minute(cluster)).collect::<Result<Vec<_>>>()?;
-    alone.sort_by(f64::total_cmp);
     for (name, flags, script) in HOGS {
         greedy
             .script(
@@ -141,11 +170,22 @@ pub fn story(voice: &Voice) -> Result<Vec<Row>> {
         "its secret is gone"
     );
     ensure!(cluster.cli(0, &words("door list -o name")).stdout.contains("db.example.org"), "its domain is gone");
-    row.ours = beside.iter().map(|p99| p99 / alone[ROUNDS[0] / 2]).collect();
+    for (name, ..) in HOGS {
+        greedy.cli(&format!("service delete {name} --yes")).ok();
+    }
+    poll::until("its machines are gone", Duration::from_secs(120), || {
+        greedy.cli("machine list -o name").ok().stdout.is_empty().then_some(())
+    });
+    for _ in 0..ROUNDS[2] {
+        alone.push(minute(cluster)?);
+    }
+    alone.sort_by(f64::total_cmp);
+    let usual = alone[alone.len() / 2];
+    row.ours = beside.iter().map(|p99| p99 / usual).collect();
     row.note(format!(
-        "100 transactions a second, alone with a p99 of {:.1} ms. Three nodes and both tenants' clients share this host, so the database \
-         competes with what the other nodes run, too. One node is drained. The database keeps its process, its domain and its secret",
-        alone[ROUNDS[0] / 2]
+        "100 transactions a second, alone with a p99 of {usual:.1} ms (the median of {alone:.1?}). The database's node has half of this host's \
+         cores, and answers the other tenant's requests; two more nodes and the clients have the rest, and all share one disk. One node is \
+         drained. The database keeps its process, its domain and its secret"
     ));
     Ok(vec![row])
 }

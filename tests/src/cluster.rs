@@ -138,7 +138,7 @@ impl Cluster {
     }
 
     /// Makes all other hosts join the first one.
-    fn join_all(&mut self) {
+    pub fn join_all(&mut self) {
         let count = self.lab.hosts().len();
         if count > 1 {
             let token = self.token(count as u32 - 1);
