@@ -61,7 +61,9 @@ fn lives_and_dies(cluster: &Cluster, made: &serde_json::Value, image: &str, (gre
     assert_eq!(used.code, 5, "{used:?}");
     assert!(used.stderr.contains(image) && used.stderr.contains("hint"), "{used:?}");
     cluster.cli(1, &["machine", "delete", "web", "--yes", "--wait"]).ok();
-    assert_eq!(cluster.cli(2, &["machine", "inspect", "web"]).code, 3);
+    let is_gone = |at| cluster.cli(at, &["machine", "inspect", "web"]).code == 3;
+    assert!(is_gone(1));
+    poll::until("another node has heard of it", Duration::from_secs(10), || is_gone(2).then_some(()));
     poll::until("nothing of it is left", Duration::from_secs(10), || {
         cluster.copies(made["id"].as_str()?).is_empty().then_some(())
     });
