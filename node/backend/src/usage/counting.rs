@@ -9,7 +9,7 @@ use fabric::model::{Amounts, Billed, MachineRecord, MachineState, Meter, RaftRol
 use raft_store::command::{Command, PolicyAsk};
 use raft_store::state::State;
 use smartnode_machines::usage::{Billable, FILE, Running, Sample, UsageBatchV1, UsageMeter, held};
-use smartnode_runtime::{Meters, Observed};
+use smartnode_runtime::{AWAITING, Meters, Observed};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -30,6 +30,10 @@ fn source(machine: MachineId, epoch: u64) -> String {
 }
 
 fn running(record: &MachineRecord, observed: &Observed, meters: Meters) -> Option<Running> {
+    // While a guest moves here, the node where it still runs counts it.
+    if record.spec.options.is_vm() && observed.epoch == AWAITING {
+        return None;
+    }
     let (kind, name) =
         match record.spec.labels.get(SERVICE_LABEL).filter(|name| name.parse::<fabric::model::Name>().is_ok()) {
             Some(service) => (Billed::Service, service.clone()),
