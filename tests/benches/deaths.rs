@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use smartnode_cli::demo::outside::Outside;
+use smartnode_lab::outside::Outside;
 use smartnode_tests::Cluster;
 use smartnode_tests::machines::owner;
 use smartnode_tests::report::{Aim, Row, Statistic};

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use smartnode_cli::demo::outside::Outside;
+use smartnode_lab::outside::Outside;
 use smartnode_tests::machines::{IDLE, IMAGE, owner};
 use smartnode_tests::report::{Aim, Row, Statistic};
 use smartnode_tests::{Cluster, smartnode};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
-use smartnode_cli::demo::outside::Outside;
+use smartnode_lab::outside::Outside;
 use smartnode_tests::report::{Aim, Row, Statistic};
 use smartnode_tests::{Cluster, poll, smartnode};
 

@@ -9,7 +9,7 @@ use smartnode_tests::project::root;
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, poll};
 
-use crate::server::Server;
+use super::server::Server;
 
 const CONSOLE: &str = "http://127.0.0.1:7421/";
 
@@ -18,7 +18,7 @@ const CONSOLE: &str = "http://127.0.0.1:7421/";
 fn a_person_logs_in_at_a_real_provider() {
     let cluster = Cluster::of(1, "oidc");
     let mut provider = cluster.command_on(0, "node");
-    provider.arg(root().join("tests/proofs/provider.mjs")).arg(root().join("target/tools/provider")).arg(CONSOLE);
+    provider.arg(root().join("tests/tests/it/proofs/provider.mjs")).arg(root().join("target/tools/provider")).arg(CONSOLE);
     let provider = Server::start(&mut provider);
     let secret = cluster.path("secret").display().to_string();
     std::fs::write(&secret, "\u{feff}a secret+/\r\n").unwrap();

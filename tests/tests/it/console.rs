@@ -1,4 +1,4 @@
-//! The console in a real browser, on one node. `tests/proofs/console.rs` has deaths and partitions.
+//! The console in a real browser, on one node. `tests/tests/it/proofs/console.rs` has deaths and partitions.
 #![expect(clippy::disallowed_methods, reason = "writes the files of a project")]
 
 use std::fs;

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use smartnode_cli::demo::customers::Customers;
+use smartnode_lab::customers::Customers;
 use smartnode_tests::postgres::PACKAGE;
 use smartnode_tests::{Cluster, poll};
 

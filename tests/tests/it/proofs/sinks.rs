@@ -10,7 +10,7 @@ use smartnode_tests::project::root;
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, poll};
 
-use crate::server::Server;
+use super::server::Server;
 
 const SOON: Duration = Duration::from_secs(120);
 /// Debian's own, which has its libraries.
@@ -47,7 +47,7 @@ fn another_system_follows_and_steers_the_cluster_through_rabbitmq() {
     let _broker = serve(&cluster, "/usr/lib/rabbitmq/bin/rabbitmq-server", "", &variables);
     create(&cluster, "bus", "amqp://guest:guest@127.0.0.1 --topic events --commands");
     let token = cluster.cli(0, &words("token create --api --role operator -o json")).ok().json();
-    let script = root().join("tests/proofs/bus.py").display().to_string();
+    let script = root().join("tests/tests/it/proofs/bus.py").display().to_string();
     let printed = cluster.run_on(0, PYTHON, &[&script, token["token"].as_str().unwrap()]).ok().stdout;
     let got: Vec<Value> = printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!([&got[0]["problem"]["code"], &got[1]["problem"]["code"]], ["invalid", "unauthenticated"], "{printed}");

@@ -12,7 +12,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use smartnode_cli::demo::outside::REQUEST;
+use smartnode_lab::outside::REQUEST;
 use smartnode_tests::machines::owner;
 use smartnode_tests::{Cluster, http, poll, runtimes, smartnode};
 

@@ -1,4 +1,4 @@
-//! People log in through a provider: at the command line, and at a domain. `tests/proofs/provider.rs` has a real provider and a
+//! People log in through a provider: at the command line, and at a domain. `tests/tests/it/proofs/provider.rs` has a real provider and a
 //! browser.
 
 use std::process::Stdio;

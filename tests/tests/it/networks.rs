@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use serde_json::Value;
-use smartnode_cli::demo::outside::REQUEST;
+use smartnode_lab::outside::REQUEST;
 use smartnode_tests::machines::{IDLE, is_running, owner};
 use smartnode_tests::{Cluster, poll, smartnode};
 

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use serde_json::Value;
-use smartnode_cli::demo::outside::REQUEST;
+use smartnode_lab::outside::REQUEST;
 use smartnode_tests::{Cluster, Reply, poll, smartnode};
 
 /// Time-out for replacing the machines of a dead node, and for the minute of a job.

@@ -237,7 +237,7 @@ fn libraries_stay_inside_their_packages() {
                 !line.trim_start().starts_with("//")
                     && (line.contains(&format!("{library}::")) || line.contains(&format!("use {library}")))
             });
-            if used && !at_home && !path.starts_with("tests/tests/tidy.rs") {
+            if used && !at_home && !path.starts_with("tests/tests/it/tidy.rs") {
                 faults.push(format!("{} uses {library}", path.display()));
             }
         }
