@@ -18,6 +18,7 @@ pub mod removal;
 pub mod rpc;
 pub mod seams;
 pub mod shares;
+pub mod testing;
 pub mod token;
 pub mod transport;
 pub mod wire;
