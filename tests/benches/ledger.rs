@@ -180,7 +180,7 @@ fn etcd_leader(voice: &Voice) -> Result<Vec<f64>> {
     let mut etcd = Etcd::of(3, "ekill")?;
     let mut samples = Vec::new();
     for kill in 0..KILLS {
-        let leader = poll::until("etcd has a leader", Duration::from_secs(30), || etcd_leads(&etcd)).0;
+        let leader = poll::until("etcd has a leader", || etcd_leads(&etcd)).0;
         let door = gateway(&etcd, (leader + 1) % 3)?;
         load::ask(&door, &put(0, 2 * kill))?;
         etcd.kill(leader);

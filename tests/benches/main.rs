@@ -97,6 +97,7 @@ const RESULTS: &str = "tests/benches/results.json";
 const FIGURES: &str = "docs/figures.md";
 
 fn main() -> ExitCode {
+    smartnode_tests::enable_benchmark_mode();
     let (flags, rows): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word.starts_with("--"));
     match run(&rows, flags.iter().any(|flag| flag == "--record")) {
         Ok(()) => ExitCode::SUCCESS,

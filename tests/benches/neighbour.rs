@@ -173,9 +173,7 @@ pub fn story(voice: &Voice) -> Result<Vec<Row>> {
     for (name, ..) in HOGS {
         greedy.cli(&format!("service delete {name} --yes")).ok();
     }
-    poll::until("its machines are gone", Duration::from_secs(120), || {
-        greedy.cli("machine list -o name").ok().stdout.is_empty().then_some(())
-    });
+    poll::until("its machines are gone", || greedy.cli("machine list -o name").ok().stdout.is_empty().then_some(()));
     for _ in 0..ROUNDS[2] {
         alone.push(minute(cluster)?);
     }

@@ -161,7 +161,7 @@ pub fn many(voice: &Voice) -> Result<Vec<Row>> {
         let head = ["machine", "create", &name, "--image", IMAGE, "--network", "none", "--cpu", "5m", "--memory", "8m"];
         cluster.cli(0, &[&head[..], &["--", "/bin/sleep", "1000000"]].concat()).ok();
     }
-    poll::until("all run", Duration::from_secs(60), || {
+    poll::until("all run", || {
         let running = cluster.cli(0, &["machine", "list", "--state", "running", "-o", "name"]).ok().stdout;
         (running.lines().count() == IDLE_MACHINES).then_some(())
     });

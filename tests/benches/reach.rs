@@ -82,7 +82,7 @@ fn behind_nat(voice: &Voice) -> Result<[Row; 3]> {
 fn downloads(cluster: &Cluster, server: &str) -> Result<Vec<f64>> {
     let download =
         |seconds: &str| cluster.run_on(1, "iperf3", &words(&format!("--reverse {STREAM} {server} --time {seconds}")));
-    poll::until("the server answers", Duration::from_secs(60), || (download("1").code == 0).then_some(()));
+    poll::until("the server answers", || (download("1").code == 0).then_some(()));
     (0..ROUNDS).map(|_| gbits(download("3"))).collect()
 }
 

@@ -15,9 +15,6 @@ use crate::moves::{lxd_moves, moved};
 use crate::nodes::until_image_everywhere;
 use crate::peers::lxd;
 
-/// Time-out for writing and copying a whole volume.
-const PATIENCE: Duration = Duration::from_secs(120);
-
 /// A script that fills a GiB once, and then rewrites another hundredth of it every second, while the counter runs.
 const BUSY: &str = r#"
     [ -f /data/whole ] || { dd if=/dev/urandom of=/data/blob bs=1M count=1024 && echo > /data/whole; } || exit 1
@@ -70,7 +67,7 @@ pub fn copy(cluster: &Cluster, at: usize, volume: &str) -> Option<(u64, f64)> {
 /// Waits for a copy that is newer than `after`.
 pub fn until_copied(cluster: &Cluster, at: usize, volume: &str, after: u64) -> (u64, f64) {
     let look = || copy(cluster, at, volume).filter(|(moment, _)| *moment > after);
-    poll::until(&format!("{volume} has a younger copy"), PATIENCE, look).0
+    poll::until(&format!("{volume} has a younger copy"), look).0
 }
 
 /// A script that creates 100,000 files, and then does nothing.
@@ -104,7 +101,7 @@ pub fn idle(voice: &Voice) -> Result<Vec<Row>> {
     let head = ["machine", "create", "files", "--image", "files", "--network", "none", "--volume", "files:/data"];
     cluster.cli(0, &[&head[..], &["--node", "n1", "--", "/bin/sh", "-c", FILES]].concat()).ok();
     let whole = || cluster.cli(0, &["machine", "logs", "files"]).stdout.contains("whole").then_some(());
-    poll::until("all files are there", PATIENCE, whole);
+    poll::until("all files are there", whole);
 
     let daemon = cluster.lab.daemon_pid(0).context("a daemon")?;
     let percent = || {

@@ -8,12 +8,11 @@ use std::process::{Child, ChildStdout, Stdio};
 use std::time::Duration;
 
 use base64::Engine;
+use fabric::testing::deadline;
 use serde_json::{Value, json};
 
 use crate::{Cluster, poll};
 
-/// How long a page may take to show something.
-pub const PATIENCE: Duration = Duration::from_secs(60);
 /// If this variable is set, [`Browser::picture`] writes into `docs/console/`.
 const WRITE: &str = "SMARTNODE_WRITE_SCREENS";
 /// Hosts of a cluster need root, for which Chromium has no sandbox. It resolves no name, and asks nobody by itself.
@@ -113,7 +112,7 @@ impl Browser {
     /// With the page's text, when it never is; and when the page has a fault.
     pub fn until(&self, script: &str) {
         let holds = || (self.ask(script) == true || !self.faults.borrow().is_empty()).then_some(());
-        poll::until_every(Duration::from_millis(50), PATIENCE, holds, || format!("{script}, in:\n{}", self.text()));
+        poll::until_every(Duration::from_millis(50), deadline(), holds, || format!("{script}, in:\n{}", self.text()));
         assert!(self.faults.borrow().is_empty(), "{:#?}", self.faults.borrow());
     }
 

@@ -5,13 +5,22 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use fabric::testing::{deadline, scaled};
 use serde_json::Value;
 use smartnode_lab::{Isolation, Lab};
 use tempfile::TempDir;
 
 use crate::{http, poll};
+
+static BENCHMARK_MODE: AtomicBool = AtomicBool::new(false);
+
+/// Makes new clusters see the real host load and skip read barriers, which would distort measurements.
+pub fn enable_benchmark_mode() {
+    BENCHMARK_MODE.store(true, Ordering::Relaxed);
+}
 
 /// The program under test: `smartnode` from the same target directory as the test.
 ///
@@ -90,6 +99,9 @@ pub struct Cluster {
     /// The hosts.
     pub lab: Lab,
     directory: TempDir,
+    stale_reads: AtomicBool,
+    /// Set only in a shared cluster.
+    pub(crate) tenant: Option<String>,
 }
 
 impl Cluster {
@@ -98,12 +110,45 @@ impl Cluster {
     /// # Panics
     /// When the hosts cannot be created.
     pub fn hosts(count: usize, tag: &str) -> Self {
+        Cluster::with_isolation(count, tag, Isolation::Namespaces)
+    }
+
+    pub(crate) fn with_isolation(count: usize, tag: &str, isolation: Isolation) -> Self {
         let directory = tempfile::Builder::new().prefix("smartnode-test-").tempdir().expect("a temporary directory");
-        let mut lab = Lab::new(tag, directory.path(), &smartnode(), Isolation::Namespaces).expect("a lab");
+        let mut lab = Lab::new(tag, directory.path(), &smartnode(), isolation).expect("a lab");
         for _ in 0..count {
             lab.add_host().expect("a host");
         }
-        Cluster { lab, directory }
+        let is_benchmark = BENCHMARK_MODE.load(Ordering::Relaxed);
+        let mut cluster = Cluster { lab, directory, stale_reads: is_benchmark.into(), tenant: None };
+        if !is_benchmark {
+            (0..count).for_each(|at| cluster.set_load(at, 0));
+        }
+        cluster
+    }
+
+    /// Sets the load average per core that a host's daemon sees. Hosts start idle, whatever the real load is.
+    ///
+    /// # Panics
+    /// When the files cannot be written.
+    pub fn set_load(&mut self, at: usize, tasks_per_core: usize) {
+        let directory = self.path(&format!("load-{at}"));
+        std::fs::create_dir_all(directory.join("pressure")).expect("create the load directory");
+        let write = |name: &str, text: &str| {
+            std::fs::write(directory.join("new"), text).expect("write a load file");
+            std::fs::rename(directory.join("new"), directory.join(name)).expect("replace a load file");
+        };
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        write("loadavg", &format!("{} 0 0", tasks_per_core * cores));
+        for name in ["pressure/cpu", "pressure/memory", "pressure/io"] {
+            write(name, "some avg10=0.00");
+        }
+        self.lab.host_mut(at).load_dir = Some(directory);
+    }
+
+    /// The tenant that commands use by default.
+    pub fn tenant(&self) -> &str {
+        self.tenant.as_deref().unwrap_or("default")
     }
 
     /// A cluster of `count` nodes. From three on it waits until any one node may fail.
@@ -155,9 +200,9 @@ impl Cluster {
     /// Waits until any one node may fail.
     ///
     /// # Panics
-    /// When that is not so within a minute.
+    /// When that is not so by the deadline.
     pub fn wait_tolerance(&self, asked: usize) {
-        self.cli(asked, &["status", "--wait-tolerance", "1", "--timeout", "60s"]).ok();
+        self.cli(asked, &["status", "--wait-tolerance", "1"]).ok();
     }
 
     /// The path of a file beside the hosts' data.
@@ -189,7 +234,8 @@ impl Cluster {
     /// When the daemon cannot be started.
     pub fn join(&mut self, at: usize, token: &str) {
         let peer = format!("{}:7420", self.lab.host(0).address);
-        self.lab.start_daemon(at, &["join", &peer, "--token", token]).expect("a daemon");
+        let timeout = format!("{}s", deadline().as_secs());
+        self.lab.start_daemon(at, &["join", &peer, "--token", token, "--timeout", &timeout]).expect("a daemon");
     }
 
     /// `start` from the data directory.
@@ -200,12 +246,61 @@ impl Cluster {
         self.lab.start_daemon(at, &["start"]).expect("a daemon");
     }
 
-    /// Runs the CLI on a host to its end.
+    /// Disables read barriers for the rest of a test that loses quorum or checks a node's local view.
+    pub fn use_stale_reads(&self) {
+        self.stale_reads.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits until a node has applied every acknowledged write, which makes the next read from it linearizable.
+    /// A separate request works for the CLI too, which has no consistency flag. Returns at once if no daemon runs.
+    fn read_barrier(&self, at: usize) {
+        if self.stale_reads.load(Ordering::Relaxed) {
+            return;
+        }
+        let socket = self.lab.host(at).admin_socket();
+        poll::until(&format!("n{} serves a linearizable read (use stale reads without a quorum)", at + 1), || {
+            let response = http::try_ask(&socket, "GET", "/v1/tenants/default?consistency=linearizable", &[], "");
+            (!response.is_ok_and(|response| matches!(response.status, 503 | 504))).then_some(())
+        });
+    }
+
+    /// Prepares a CLI command. `--timeout` defaults to the deadline. An explicit value in minutes, as for emulated
+    /// guests, is scaled like the deadline; one in seconds is meant to expire and is left unchanged.
+    pub fn client(&self, at: usize, arguments: &[&str]) -> Command {
+        let seconds = |limit: Duration| format!("{}s", limit.as_secs());
+        let mut arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
+        let mut command = self.lab.client(at, &[]);
+        if let Some(flag) = arguments.iter().position(|argument| argument == "--timeout") {
+            if let Some(minutes) =
+                arguments.get(flag + 1).and_then(|value| value.strip_suffix('m')?.parse::<u32>().ok())
+            {
+                arguments[flag + 1] = seconds(scaled(Duration::from_secs(60) * minutes));
+            }
+        } else {
+            command.args(["--timeout", &seconds(deadline())]);
+        }
+        if let Some(tenant) = &self.tenant {
+            command.env("SMARTNODE_TENANT", tenant);
+        }
+        command.args(arguments);
+        command
+    }
+
+    /// Runs the CLI on a host. The command sees every write that was acknowledged before.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// When the CLI cannot be started, or the node reaches no quorum by the deadline.
     pub fn cli(&self, at: usize, arguments: &[&str]) -> Reply {
-        let output = self.lab.client(at, arguments).stdin(Stdio::null()).output().expect("the CLI runs");
+        self.read_barrier(at);
+        self.cli_stale(at, arguments)
+    }
+
+    /// Like [`Cluster::cli`], but needs no quorum and may miss recent writes.
+    ///
+    /// # Panics
+    /// When the CLI cannot be started.
+    pub fn cli_stale(&self, at: usize, arguments: &[&str]) -> Reply {
+        let output = self.client(at, arguments).stdin(Stdio::null()).output().expect("the CLI runs");
         Reply::of(&output)
     }
 
@@ -214,7 +309,7 @@ impl Cluster {
     /// # Panics
     /// When it fails, or the CLI cannot be started.
     pub fn unnoticed(&self, arguments: &[&str], mut ask: impl FnMut() -> io::Result<()> + Send) -> Reply {
-        let mut command = self.lab.client(0, arguments);
+        let mut command = self.client(0, arguments);
         let command = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut running = command.spawn().expect("the CLI runs");
         let (answers, lost) = self.in_network(None, || {
@@ -232,8 +327,14 @@ impl Cluster {
         reply
     }
 
-    /// The answer of a host's admin port, if any. For polling, since the CLI would start a process each time.
+    /// A linearizable read from a host's admin socket; `None` unless it succeeds. Cheaper to poll than the CLI.
     pub fn get(&self, at: usize, path: &str) -> Option<Value> {
+        self.read_barrier(at);
+        self.get_stale(at, path)
+    }
+
+    /// Like [`Cluster::get`], but needs no quorum and may miss recent writes.
+    pub fn get_stale(&self, at: usize, path: &str) -> Option<Value> {
         let text = http::get(&self.lab.host(at).admin_socket(), path)?;
         serde_json::from_str(&text).ok()
     }
@@ -243,13 +344,18 @@ impl Cluster {
     /// # Panics
     /// When it cannot be started.
     pub fn run_on(&self, at: usize, program: &str, arguments: &[&str]) -> Reply {
-        let output = self.lab.on(at, Path::new(program)).args(arguments).output().expect("the program runs");
+        let output = self.command_on(at, program).args(arguments).output().expect("the program runs");
         Reply::of(&output)
     }
 
     /// A command prepared for a host's network, to be run in the background.
     pub fn command_on(&self, at: usize, program: &str) -> Command {
+        self.assert_private();
         self.lab.on(at, Path::new(program))
+    }
+
+    fn assert_private(&self) {
+        assert!(self.tenant.is_none(), "host networks are not accessible in a shared cluster");
     }
 
     /// Kills the daemon alone, with SIGKILL.
@@ -270,36 +376,36 @@ impl Cluster {
     /// Waits until a host's daemon answers.
     ///
     /// # Panics
-    /// When it does not within 30 s. The message has its log.
+    /// When it does not by the deadline. The message has its log.
     pub fn wait_ready(&mut self, at: usize) {
         let what = format!("n{} is ready", at + 1);
-        poll::until(&what, Duration::from_secs(30), || {
+        poll::until(&what, || {
             if let Some(status) = self.lab.daemon_ended(at) {
                 panic!("the daemon of n{} ended with {status}:\n{}", at + 1, self.log(at));
             }
-            self.get(at, "/v1/status").map(drop)
+            self.get_stale(at, "/v1/status").map(drop)
         });
     }
 
     /// Number of nodes that are alive according to a host; `None` when it does not answer.
     pub fn alive(&self, at: usize) -> Option<usize> {
-        let nodes = self.get(at, "/v1/nodes")?;
+        let nodes = self.get_stale(at, "/v1/nodes")?;
         Some(nodes["items"].as_array()?.iter().filter(|node| node["liveness"] == "alive").count())
     }
 
     /// Waits until a host sees exactly `count` nodes alive.
     ///
     /// # Panics
-    /// When it does not within a minute.
+    /// When it does not by the deadline.
     pub fn wait_alive(&self, at: usize, count: usize) -> Duration {
-        let words = || format!("n{} sees {count} nodes alive, not {:?}", at + 1, self.get(at, "/v1/nodes"));
-        poll::until_or(Duration::from_secs(60), || (self.alive(at) == Some(count)).then_some(()), words).1
+        let words = || format!("n{} sees {count} nodes alive, not {:?}", at + 1, self.get_stale(at, "/v1/nodes"));
+        poll::until_or(|| (self.alive(at) == Some(count)).then_some(()), words).1
     }
 
     /// Waits until every one of the first `count` hosts sees all of them alive.
     ///
     /// # Panics
-    /// When they do not within a minute each.
+    /// When they do not by the deadline.
     pub fn wait_members(&self, count: usize) {
         for at in 0..count {
             self.wait_alive(at, count);
@@ -309,13 +415,13 @@ impl Cluster {
     /// The leader's position, according to a host.
     ///
     /// # Panics
-    /// When there is none for half a minute.
+    /// When there is none by the deadline.
     pub fn leader(&self, asked: usize) -> usize {
         let look = || {
-            let status = self.get(asked, "/v1/status")?;
+            let status = self.get_stale(asked, "/v1/status")?;
             status["leader"].as_str()?.strip_prefix('n')?.parse::<usize>().ok().map(|number| number - 1)
         };
-        poll::until("there is a leader", Duration::from_secs(30), look).0
+        poll::until("there is a leader", look).0
     }
 
     /// A host that is not one of `others`.
@@ -330,12 +436,12 @@ impl Cluster {
     /// Runs a daemon that should end by itself. Returns its exit code and its log.
     ///
     /// # Panics
-    /// When it has not ended within 45 s.
+    /// When it has not ended by the deadline.
     pub fn daemon_fails(&mut self, at: usize, arguments: &[&str]) -> Reply {
         let said = self.log(at).len();
         self.lab.start_daemon(at, arguments).expect("a daemon");
         let what = format!("n{} {arguments:?} ends", at + 1);
-        let (status, _) = poll::until(&what, Duration::from_secs(45), || self.lab.daemon_ended(at));
+        let (status, _) = poll::until(&what, || self.lab.daemon_ended(at));
         self.lab.kill_daemon(at);
         let stderr = self.log(at).split_off(said);
         Reply { code: status.code().unwrap_or(-1), stdout: String::new(), stderr }
@@ -347,7 +453,7 @@ impl Cluster {
     /// When it cannot be started.
     pub fn join_fails(&self, at: usize, token: &str, environment: [(OsString, OsString); 2]) -> Reply {
         let (peer, host) = (format!("{}:7420", self.lab.host(0).address), self.lab.host(at));
-        let mut join = self.lab.client(at, &["join", &peer, "--token", token, "--name", &host.name, "--data-dir"]);
+        let mut join = self.client(at, &["join", &peer, "--token", token, "--name", &host.name, "--data-dir"]);
         Reply::of(&join.arg(&host.data_dir).envs(environment).output().expect("the program runs"))
     }
 
@@ -356,17 +462,17 @@ impl Cluster {
     /// # Panics
     /// When it does not end.
     pub fn stop(&mut self, at: usize) {
-        self.cli(at, &["stop"]).ok();
+        self.cli_stale(at, &["stop"]).ok();
         assert_eq!(self.wait_ended(at), 0);
     }
 
     /// Waits until a started daemon has ended by itself, and returns its exit code.
     ///
     /// # Panics
-    /// When it still runs after half a minute.
+    /// When it still runs by the deadline.
     pub fn wait_ended(&mut self, at: usize) -> i32 {
         let what = format!("the daemon of n{} ends", at + 1);
-        let (status, _) = poll::until(&what, Duration::from_secs(30), || self.lab.daemon_ended(at));
+        let (status, _) = poll::until(&what, || self.lab.daemon_ended(at));
         self.lab.kill_daemon(at);
         status.code().unwrap_or(-1)
     }
@@ -376,6 +482,7 @@ impl Cluster {
     /// # Panics
     /// When nft fails.
     pub fn isolate(&self, at: usize) {
+        self.assert_private();
         for other in (0..self.lab.hosts().len()).filter(|other| *other != at) {
             self.lab.cut(other, at).expect("nft");
             self.lab.cut(at, other).expect("nft");
@@ -387,6 +494,7 @@ impl Cluster {
     /// # Panics
     /// When nft fails.
     pub fn heal(&self) {
+        self.assert_private();
         for at in 0..self.lab.hosts().len() {
             self.lab.heal(at).expect("nft");
         }

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use fabric::testing::scaled;
+
 use crate::project::root;
 use crate::tenants::words;
 use crate::{Cluster, Reply, poll};
@@ -47,7 +49,9 @@ impl Cluster {
     pub fn in_guest(&self, at: usize, name: &str, line: &str) -> String {
         let run = || self.exec(at, name, &["/bin/sh", "-c", line]);
         let words = || format!("{:?}\n{}", run(), self.cli(at, &["machine", "logs", name, "--tail", "40"]).stdout);
-        poll::until_every(Duration::from_millis(500), BOOT, || Some(run()).filter(|it| it.code == 0), words).0.stdout
+        poll::until_every(Duration::from_millis(500), scaled(BOOT), || Some(run()).filter(|it| it.code == 0), words)
+            .0
+            .stdout
     }
 
     /// Starts the machine `caller` on the first node, and waits until it is connected to the echo of a guest.
@@ -60,7 +64,7 @@ impl Cluster {
         self.say("image from-host perl /usr/bin/perl");
         let line = words("machine create caller --image perl --node n1 --restart never --wait -- /usr/bin/perl -e");
         self.cli(0, &[&line[..], &[CALLER, &address]].concat()).ok();
-        poll::until("the caller is connected", BOOT, || self.calls().starts_with("connected").then_some(()));
+        poll::within("the caller is connected", scaled(BOOT), || self.calls().starts_with("connected").then_some(()));
     }
 
     /// What the caller has said.

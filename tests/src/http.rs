@@ -3,8 +3,8 @@
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Duration;
 
+use fabric::testing::deadline;
 use serde_json::Value;
 
 /// An answer of the admin port.
@@ -30,13 +30,13 @@ impl Answer {
     /// Reads an answer to the end of the connection.
     ///
     /// # Panics
-    /// When no HTTP answer arrives within half a minute.
+    /// When no HTTP answer arrives by the deadline.
     pub fn read(stream: &mut UnixStream) -> Answer {
         Answer::try_read(stream).unwrap_or_else(|error| panic!("no answer: {error}"))
     }
 
     fn try_read(stream: &mut UnixStream) -> io::Result<Answer> {
-        stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+        stream.set_read_timeout(Some(deadline()))?;
         let mut bytes = Vec::new();
         // A port that refuses a body may reset the connection after its answer.
         let end = stream.read_to_end(&mut bytes);
@@ -83,13 +83,10 @@ pub fn try_ask(socket: &Path, method: &str, path: &str, headers: &[&str], body: 
     Answer::try_read(&mut stream)
 }
 
-/// Time-out for an answer to [`get`], since the daemon may be stopped.
-const GET_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// The body of a `GET` with status 200, if there is such an answer.
 pub fn get(socket: &Path, path: &str) -> Option<String> {
     let mut stream = UnixStream::connect(socket).ok()?;
-    stream.set_read_timeout(Some(GET_TIMEOUT)).ok()?;
+    stream.set_read_timeout(Some(deadline())).ok()?;
     let head = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     stream.write_all(head.as_bytes()).ok()?;
     let mut text = String::new();

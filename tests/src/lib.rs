@@ -27,8 +27,9 @@ pub mod registry;
 pub mod report;
 pub mod routers;
 pub mod runtimes;
+pub mod shared;
 pub mod tenants;
 pub mod vpn;
 pub mod web;
 
-pub use cluster::{Cluster, Reply, smartnode};
+pub use cluster::{Cluster, Reply, enable_benchmark_mode, smartnode};

@@ -23,6 +23,13 @@ pub const COUNT: &str = "n=0; [ -f /count ] && while read line; do n=$line; done
 /// A script that runs and does nothing.
 pub const IDLE: &str = "while :; do sleep 1; done";
 
+/// A Perl HTTP server on port 80 that responds with its host name. Perl makes a far smaller image than `smartnode`.
+pub const HTTP_SERVER: &str = r#"$SIG{TERM} = sub { exit }; $SIG{CHLD} = "IGNORE";
+    open(H, "/proc/sys/kernel/hostname") or die $!; $name = <H>; socket(S, 2, 1, 0); setsockopt(S, 1, 2, 1);
+    bind(S, pack("Sna12", 2, 80, "")) && listen(S, 99) or die $!;
+    while (1) { accept(C, S) or next; if (fork) { close C; next } close S; while (<C>) { last if /^\r?$/ }
+    syswrite(C, "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n$name"); exit }"#;
+
 impl Cluster {
     /// Packs a shell and a few programs of this host into the image that the tests use.
     ///
@@ -41,15 +48,15 @@ impl Cluster {
             (nodes.iter().filter(held).count() >= voters.min(2)).then_some(())
         };
         let look = || holders(self.get(at, "/v1/nodes")?);
-        poll::until("the image has a copy", Duration::from_secs(30), look);
+        poll::until("the image has a copy", look);
     }
 
     /// Creates a machine that runs a shell script, and waits until it runs.
     ///
     /// # Panics
-    /// When it does not within a minute.
+    /// When it does not by the deadline.
     pub fn create(&self, at: usize, name: &str, flags: &[&str], script: &str) -> Value {
-        let head = ["machine", "create", name, "--image", IMAGE, "--wait", "--timeout", "60s", "-o", "json"];
+        let head = ["machine", "create", name, "--image", IMAGE, "--wait", "-o", "json"];
         // Most tests need no network. The first release does not create one by default, and has no option for it.
         let bare = !flags.contains(&"--network") && self.lab.host(at).program == smartnode();
         let network: &[&str] = if bare { &["--network", "none"] } else { &[] };
@@ -59,7 +66,7 @@ impl Cluster {
 
     /// A machine as a host reports it; `None` when the host does not answer or knows no such machine.
     pub fn inspect(&self, at: usize, name: &str) -> Option<Value> {
-        self.get(at, &format!("/v1/tenants/default/machines/{name}"))
+        self.get(at, &format!("/v1/tenants/{}/machines/{name}", self.tenant()))
     }
 
     /// Runs a program in a machine.
@@ -71,57 +78,49 @@ impl Cluster {
     ///
     /// # Panics
     /// When the condition is not met in time. The message has the last answer.
-    pub fn wait_machine(
-        &self,
-        at: usize,
-        name: &str,
-        what: &str,
-        limit: Duration,
-        is: impl Fn(&Value) -> bool,
-    ) -> (Value, Duration) {
+    pub fn wait_machine(&self, at: usize, name: &str, what: &str, is: impl Fn(&Value) -> bool) -> (Value, Duration) {
         let mut last = Value::Null;
         poll::until_or(
-            limit,
             || {
                 last = self.inspect(at, name)?;
                 is(&last).then(|| last.clone())
             },
-            || format!("{name}: {what}; n{} says {:?}", at + 1, self.cli(at, &["machine", "inspect", name])),
+            || format!("{name}: {what}; n{} says {:?}", at + 1, self.cli_stale(at, &["machine", "inspect", name])),
         )
     }
 
     /// Waits until a machine runs on a node other than `not`. Returns that node's position and the time that it took.
     ///
     /// # Panics
-    /// When it does not within `limit`.
-    pub fn wait_elsewhere(&self, at: usize, name: &str, not: usize, limit: Duration) -> (usize, Duration) {
+    /// When it does not by the deadline.
+    pub fn wait_elsewhere(&self, at: usize, name: &str, not: usize) -> (usize, Duration) {
         let what = format!("runs elsewhere than on n{}", not + 1);
         let (machine, took) =
-            self.wait_machine(at, name, &what, limit, |machine| is_running(machine) && owner(machine) != Some(not));
+            self.wait_machine(at, name, &what, |machine| is_running(machine) && owner(machine) != Some(not));
         (owner(&machine).expect("it runs somewhere"), took)
     }
 
     /// Waits until a machine runs on a node.
     ///
     /// # Panics
-    /// When it does not within `limit`.
-    pub fn wait_on(&self, at: usize, name: &str, on: usize, limit: Duration) -> (Value, Duration) {
+    /// When it does not by the deadline.
+    pub fn wait_on(&self, at: usize, name: &str, on: usize) -> (Value, Duration) {
         let what = format!("runs on n{}", on + 1);
-        self.wait_machine(at, name, &what, limit, |machine| is_running(machine) && owner(machine) == Some(on))
+        self.wait_machine(at, name, &what, |machine| is_running(machine) && owner(machine) == Some(on))
     }
 
     /// Waits for a copy of a volume that is newer than `after`. Returns the copy's time and its node.
     ///
     /// # Panics
-    /// When there is none within half a minute.
+    /// When there is none by the deadline.
     pub fn copied(&self, at: usize, volume: &str, after: u64) -> (u64, String) {
         let look = || {
-            let volume: Value = self.get(at, &format!("/v1/tenants/default/volumes/{volume}"))?;
+            let volume: Value = self.get(at, &format!("/v1/tenants/{}/volumes/{volume}", self.tenant()))?;
             let copy = volume["copies"].as_array()?.iter().find(|copy| copy["complete"] == true)?.clone();
             let moment = copy["as_of_ms"].as_u64().filter(|moment| *moment > after)?;
             Some((moment, copy["node"].as_str()?.to_owned()))
         };
-        poll::until(&format!("volume {volume} has a younger copy"), Duration::from_secs(30), look).0
+        poll::until(&format!("volume {volume} has a younger copy"), look).0
     }
 
     /// Waits until a copy has the whole present content of a volume, and returns its node. Rounds that began earlier
@@ -147,7 +146,7 @@ impl Cluster {
     /// Waits until the machine runs on exactly one host, its owner, and every live host names that owner.
     ///
     /// # Panics
-    /// When that is not so within a minute.
+    /// When that is not so by the deadline.
     pub fn expect_running_once(&self, at: usize, name: &str) -> usize {
         let mut seen = String::new();
         let look = || {
@@ -157,8 +156,7 @@ impl Cluster {
             let on = owner(&machine)?;
             (is_running(&machine) && copies == [on]).then_some(on)
         };
-        let limit = Duration::from_secs(60);
-        let found = poll::until_or(limit, look, || format!("{name} runs exactly once"));
+        let found = poll::until_or(look, || format!("{name} runs exactly once"));
         found.0
     }
 
@@ -201,7 +199,7 @@ impl Cluster {
     /// # Panics
     /// When a number is missing or repeated.
     pub fn expect_count_past(&self, at: usize, name: &str, least: u64) {
-        poll::until(&format!("{name} counts past {least}"), Duration::from_secs(30), || {
+        poll::until(&format!("{name} counts past {least}"), || {
             let numbers = self.counted(at, name);
             let fault = (1..).zip(&numbers).find(|(want, is)| want != *is);
             assert!(fault.is_none(), "{name}: want {:?}, found {:?}", fault.map(|f| f.0), fault.map(|f| f.1));

@@ -4,6 +4,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use fabric::testing::deadline;
+
 /// Pause between two checks.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Set when the user interrupts the run.
@@ -41,21 +43,25 @@ pub fn ended() -> bool {
 /// Checks until `condition` returns a value. Returns it with the time that it took.
 ///
 /// # Panics
-/// When `limit` passes. The message names the condition.
-pub fn until<T>(what: &str, limit: Duration, condition: impl FnMut() -> Option<T>) -> (T, Duration) {
-    until_or(limit, condition, || what.to_owned())
+/// When the [`deadline`] passes. The message names the condition.
+pub fn until<T>(what: &str, condition: impl FnMut() -> Option<T>) -> (T, Duration) {
+    within(what, deadline(), condition)
+}
+
+/// Like [`until`], for a bound that the product guarantees or a wait that may exceed the deadline.
+///
+/// # Panics
+/// When `limit` passes.
+pub fn within<T>(what: &str, limit: Duration, condition: impl FnMut() -> Option<T>) -> (T, Duration) {
+    until_every(PAUSE, limit, condition, || what.to_owned())
 }
 
 /// Like [`until`], with a message that is only computed when it is needed.
 ///
 /// # Panics
-/// When `limit` passes, with that message.
-pub fn until_or<T>(
-    limit: Duration,
-    condition: impl FnMut() -> Option<T>,
-    words: impl FnOnce() -> String,
-) -> (T, Duration) {
-    until_every(PAUSE, limit, condition, words)
+/// When the [`deadline`] passes.
+pub fn until_or<T>(condition: impl FnMut() -> Option<T>, message: impl FnOnce() -> String) -> (T, Duration) {
+    until_every(PAUSE, deadline(), condition, message)
 }
 
 /// Like [`until_or`], with another pause between two checks, for tests that measure the time.
@@ -74,7 +80,7 @@ pub fn until_every<T>(
             return (value, begun.elapsed());
         }
         if begun.elapsed() >= limit {
-            panic!("waited {limit:?} in vain: {}", words());
+            panic!("timed out after {limit:?}: {}", words());
         }
         assert!(!ended(), "ended by the user");
         std::thread::sleep(pause);

@@ -11,8 +11,6 @@ use crate::poll;
 pub const PACKAGE: &str = "/usr/lib/postgresql/15";
 /// Name of the image.
 const IMAGE: &str = "postgres";
-/// Time within which a database is created or recovers.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A script that serves the database in `/data` and creates it first if necessary. An unfinished creation is discarded.
 /// Its argument is the directory of the programs. After a crash one sync writes all files to the disk, instead of one
@@ -52,7 +50,7 @@ impl Cluster {
     /// `/data`.
     ///
     /// # Panics
-    /// When it does not within a minute.
+    /// When it does not by the deadline.
     pub fn create_postgres(&self, at: usize, name: &str, port: u16, flags: &[&str]) {
         let publish = format!("{port}:5432");
         let network: &[&str] = if flags.contains(&"--network") { &[] } else { &["--network", "none"] };
@@ -61,7 +59,7 @@ impl Cluster {
         let stop = ["--stop-signal", "SIGINT", "--wait"];
         let program = ["--", "/bin/sh", "-c", SERVE, IMAGE, PACKAGE];
         self.cli(at, &[&head[..], &stop, network, flags, &program].concat()).ok();
-        poll::until(&format!("{name} answers"), PATIENCE, || self.sql(at, port, "SELECT 1"));
+        poll::until(&format!("{name} answers"), || self.sql(at, port, "SELECT 1"));
     }
 
     /// The result of a statement, sent from a host to its own port; `None` if it fails.

@@ -1,14 +1,10 @@
 //! Machines that serve and ask, for stories about who reaches whom.
 
-use std::time::Duration;
-
 use serde_json::Value;
 
 use crate::tenants::words;
 use crate::{Cluster, Reply, poll};
 
-/// Longest time that these stories wait.
-pub const PATIENCE: Duration = Duration::from_secs(60);
 /// Answers each request at port 80 with the machine's name and the address of its client. It also has a server of iperf3.
 const SERVER: &str = r#"iperf3 --server >/dev/null & exec perl -e 'socket(S, 2, 1, 0); setsockopt(S, 1, 2, 1);
     bind(S, pack("Sna12", 2, 80, "")) or die; listen(S, 9); while ($peer = accept(C, S)) { sysread(C, $_, 999);
@@ -47,7 +43,7 @@ impl Cluster {
     /// # Panics
     /// When it does not start.
     pub fn serve(&self, name: &str, line: &str) -> Value {
-        let line = format!("{line} {name} --image tools --wait --timeout 90s -o json -- /bin/sh -c");
+        let line = format!("{line} {name} --image tools --wait -o json -- /bin/sh -c");
         self.cli(0, &[&words(&line)[..], &[SERVER, name]].concat()).ok().json()
     }
 
@@ -68,5 +64,5 @@ impl Cluster {
 /// When it does not become so.
 pub fn becomes(expected: &str, answer: impl Fn() -> String) {
     let words = || format!("the answer is {:?}, not {expected:?}", answer());
-    poll::until_or(PATIENCE, || (answer() == expected).then_some(()), words);
+    poll::until_or(|| (answer() == expected).then_some(()), words);
 }

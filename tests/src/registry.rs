@@ -3,12 +3,9 @@
 
 use std::fs;
 use std::process::{Child, Stdio};
-use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::poll;
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A registry at the loopback address of the first host. It ends with the test.
 pub struct Registry {
@@ -21,7 +18,7 @@ impl Registry {
     /// about authentication.
     ///
     /// # Panics
-    /// When it does not answer within half a minute.
+    /// When it does not answer by the deadline.
     pub fn start(cluster: &Cluster, port: u16, login: &str) -> Self {
         let (settings, pushed) = (cluster.path(&format!("registry-{port}")), cluster.path("pushed"));
         let text = format!(
@@ -35,7 +32,7 @@ impl Registry {
         let registry = Registry { process, port };
         let url = format!("http://127.0.0.1:{port}/v2/");
         let answers = || (cluster.run_on(0, "curl", &["-s", "-o", "/dev/null", &url]).code == 0).then_some(());
-        poll::until("the registry answers", PATIENCE, answers);
+        poll::until("the registry answers", answers);
         registry
     }
 

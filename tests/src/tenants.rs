@@ -58,7 +58,7 @@ impl<'a> Tenant<'a> {
     pub fn command(&self, arguments: &[&str]) -> Command {
         let file = self.cluster.path(&format!("{}.token", self.name)).display().to_string();
         let mut command =
-            self.cluster.lab.client(0, &[&["--token-file", &file, "--tenant", self.name], arguments].concat());
+            self.cluster.client(0, &[&["--token-file", &file, "--tenant", self.name], arguments].concat());
         command.stdin(Stdio::null());
         command
     }

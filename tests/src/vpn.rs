@@ -2,7 +2,6 @@
 #![expect(clippy::disallowed_methods, reason = "drives real processes")]
 
 use std::process::{Child, Stdio};
-use std::time::Duration;
 
 use crate::{Cluster, poll};
 
@@ -40,7 +39,7 @@ impl Cluster {
         let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("wireguard-go runs");
         let tunnel = Tunnel { name: name.clone(), process };
         let is_there = || (self.run_on(at, "wg", &["show", &name]).code == 0).then_some(());
-        poll::until("wireguard-go has its device", Duration::from_secs(30), is_there);
+        poll::until("wireguard-go has its device", is_there);
         let file = self.path(&format!("{name}.conf"));
         std::fs::write(&file, configuration).expect("a file");
         let (file, mtu) = (file.display(), setting(configuration, "MTU")[0]);

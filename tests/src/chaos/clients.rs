@@ -9,6 +9,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::Scope;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use fabric::testing::deadline;
+
 use super::hosts::{HOSTS, Hosts};
 use super::page::Span;
 use super::schedule::Dice;
@@ -133,9 +135,7 @@ impl<'a> Clients<'a> {
     /// Waits until no client asks any more.
     pub fn rest(&self) {
         self.rests.store(true, Ordering::SeqCst);
-        poll::until("the clients rest", Duration::from_secs(300), || {
-            (self.busy.load(Ordering::SeqCst) == 0).then_some(())
-        });
+        poll::within("the clients rest", 3 * deadline(), || (self.busy.load(Ordering::SeqCst) == 0).then_some(()));
     }
 
     pub fn end(&self) {

@@ -13,6 +13,8 @@ mod workload;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use fabric::testing::deadline;
+
 use self::clients::Clients;
 use self::hosts::Hosts;
 pub use self::page::Run;
@@ -51,7 +53,7 @@ pub fn run(hosts: &dyn Hosts, seed: u64, length: Duration) -> Run {
 
 fn strike(hosts: &dyn Hosts, clients: &Clients<'_>, fault: &Fault) {
     let wait = |until: Duration| {
-        poll::until("its time has come", 2 * until + Duration::from_secs(1), || (clients.now() >= until).then_some(()))
+        poll::within("its time has come", until + deadline(), || (clients.now() >= until).then_some(()))
     };
     wait(fault.from);
     let from = clients.now();

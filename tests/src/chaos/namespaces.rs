@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
@@ -142,7 +141,7 @@ impl Hosts for Namespaces {
                     let mut cluster = self.cluster();
                     (cluster.lab.daemon_pid(at).is_none() || cluster.lab.daemon_ended(at).is_some()).then_some(())
                 };
-                poll::until("a daemon ends by SIGTERM", Duration::from_secs(90), has_ended);
+                poll::until("a daemon ends by SIGTERM", has_ended);
             }
             _ => {}
         }

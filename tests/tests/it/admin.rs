@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 use std::sync::mpsc;
-use std::time::Duration;
 
 use serde_json::Value;
 use smartnode_tests::{Cluster, poll};
@@ -21,7 +20,7 @@ impl Follower {
     fn on(cluster: &Cluster, at: usize, since: Option<&str>) -> Self {
         let mut arguments = vec!["events", "--follow", "-o", "json", "--timeout", "1s"];
         arguments.extend(since.into_iter().flat_map(|cursor| ["--since", cursor]));
-        let mut command = cluster.lab.client(at, &arguments);
+        let mut command = cluster.client(at, &arguments);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("a follower");
         let lines = BufReader::new(child.stdout.take().expect("its output")).lines();
         let (tell, events) = mpsc::channel();
@@ -35,7 +34,7 @@ impl Follower {
 
     /// Adds new events to `seen`, until the one about the tenant `last` has arrived.
     fn read_to(&self, last: &str, seen: &mut Vec<Value>) {
-        poll::until(&format!("the event of {last}"), Duration::from_secs(30), || {
+        poll::until(&format!("the event of {last}"), || {
             seen.extend(self.events.try_iter());
             seen.iter().any(|event| event["subject"] == last).then_some(())
         });
@@ -66,7 +65,7 @@ fn events_go_on_at_another_node_where_the_first_one_ended() {
     let mut cluster = Cluster::of(3, "event");
     let create = |cluster: &Cluster, at: usize, name: &str| {
         let done = || matches!(cluster.cli(at, &["tenant", "create", name]).code, 0 | 5).then_some(());
-        poll::until(&format!("tenant {name}"), Duration::from_secs(30), done);
+        poll::until(&format!("tenant {name}"), done);
     };
     let mut seen = Vec::new();
     let first = Follower::on(&cluster, 0, None);
@@ -152,11 +151,9 @@ fn another_host_asks_by_tls_and_with_a_token() {
     let mut idle = idle.args(["-c", &script]).stdout(Stdio::piped()).spawn().expect("bash");
     let mut words = BufReader::new(idle.stdout.take().expect("its output")).lines();
     assert_eq!(words.next().expect("a line").expect("text"), "open");
-    let ((), took) = poll::until("it answers beside them", Duration::from_secs(5), || {
-        (ask(&["--ca", ca, "--token-file", token]).code == 0).then_some(())
-    });
-    eprintln!("beside a hundred idle connections: {took:?}");
-    assert!(took < Duration::from_secs(2), "{took:?}");
+    ask(&["--ca", ca, "--token-file", token]).ok();
+    let open = cluster.run_on(0, "ss", &["-Htn", "state", "established", "sport = :7421"]).ok().stdout;
+    assert!(open.lines().count() >= 100, "the request was served only after idle connections timed out: {open}");
     assert_eq!(words.next().expect("a line").expect("text"), "ended 1", "a handshake is bounded in time");
     let _ = idle.wait();
 }

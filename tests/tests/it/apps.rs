@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
+use fabric::testing::scaled;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -16,7 +17,6 @@ use smartnode_lab::outside::REQUEST;
 use smartnode_tests::machines::owner;
 use smartnode_tests::{Cluster, http, poll, runtimes, smartnode};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Read time-out of clients. A front door answers earlier, even if the request has to wait.
 const READ_TIMEOUT: Duration = Duration::from_secs(16);
 
@@ -57,10 +57,10 @@ fn an_app_is_developed_without_a_fabric() {
     command.args(["app", "dev", path, "--listen", &listen]).stdin(Stdio::null()).stderr(Stdio::null());
     let running = Running(command.spawn().unwrap());
     let says = |words: &str| http::get(&socket, "/?name=Ada").as_deref() == Some(words);
-    poll::until("it answers", PATIENCE, || says("Hello, Ada!\n").then_some(()));
+    poll::until("it answers", || says("Hello, Ada!\n").then_some(()));
     assert_eq!(http::get(&socket, "/").as_deref(), Some("Hello, everybody!\n"), "it has the variables of its folder");
     rewrite(&app, "Hello", "Goodbye");
-    poll::until("its change answers", PATIENCE, || says("Goodbye, Ada!\n").then_some(()));
+    poll::until("its change answers", || says("Goodbye, Ada!\n").then_some(()));
     rewrite(&app, "export default {", "export default {{");
     poll::stays("the version that runs goes on", Duration::from_millis(500), || says("Goodbye, Ada!\n"));
     drop(running);
@@ -68,8 +68,8 @@ fn an_app_is_developed_without_a_fabric() {
 }
 
 fn ask(door: SocketAddr, request: &[u8]) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&door, Duration::from_secs(1))?;
-    stream.set_read_timeout(Some(READ_TIMEOUT))?;
+    let mut stream = TcpStream::connect_timeout(&door, scaled(Duration::from_secs(1)))?;
+    stream.set_read_timeout(Some(scaled(READ_TIMEOUT)))?;
     stream.write_all(request)?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
@@ -127,46 +127,46 @@ fn an_app_is_deployed_and_returns_to_its_former_version() {
     let made = cluster.cli(0, &deploy).ok().json();
     assert!(made["version"] == 1 && made["url"].as_str().is_some_and(|url| url.ends_with(":8080")), "{made}");
     let says = |words: &str| (answer(&cluster).as_deref() == Some(words)).then_some(());
-    poll::until("it answers", PATIENCE, || says("Hello, all!\n"));
+    poll::until("it answers", || says("Hello, all!\n"));
     deploy_quiet(&cluster, path);
 
     rewrite(&app, "Hello", "Goodbye");
     assert_eq!(cluster.cli(0, &deploy).ok().json()["version"], 2);
-    poll::until("its new version answers", PATIENCE, || says("Goodbye, all!\n"));
+    poll::until("its new version answers", || says("Goodbye, all!\n"));
     rewrite(&app, "export default {", "export default {{");
     cluster.cli(0, &deploy).expect(1, &["main.js:", "SyntaxError"]);
     assert!(says("Goodbye, all!\n").is_some(), "the version that runs goes on");
 
     cluster.cli(0, &["app", "rollback", "shop"]).ok();
-    poll::until("the former version answers", PATIENCE, || says("Hello, all!\n"));
+    poll::until("the former version answers", || says("Hello, all!\n"));
 
     rewrite(&app, "export default {{", "export default {");
     let preview = cluster.cli(0, &["app", "deploy", path, "--preview", "-o", "json"]).ok().json();
     assert!(preview["version"] == 3 && preview["url"].as_str().is_some_and(|url| url.ends_with(":8081")), "{preview}");
     let previewed = || asked_at(&cluster, 0, 8081, REQUEST).filter(|(_, body)| body == "Goodbye, all!\n");
-    poll::until("the preview answers at its own address", PATIENCE, previewed);
+    poll::until("the preview answers at its own address", previewed);
     assert!(says("Hello, all!\n").is_some(), "nobody else sees it");
     cluster.cli(0, &["app", "traffic", "shop", "1=50", "3=50"]).expect(5, &["no domain leads to shop"]);
     cluster.cli(0, &["service", "update", "shop", "--domain", "shop.example.org=8080", "--wait"]).ok();
     cluster.cli(0, &["app", "traffic", "shop", "1=50", "3=50"]).ok();
-    poll::until("both versions answer at the domain", PATIENCE, || {
+    poll::until("both versions answer at the domain", || {
         let answers: BTreeSet<String> = (0..20).filter_map(|_| answer_of(&cluster, "shop.example.org")).collect();
         answers.iter().map(String::as_str).eq(["Goodbye, all!\n", "Hello, all!\n"]).then_some(())
     });
     cluster.cli(0, &["app", "traffic", "shop", "3=100"]).ok();
-    poll::until("it takes the place of the app", PATIENCE, || says("Goodbye, all!\n"));
+    poll::until("it takes the place of the app", || says("Goodbye, all!\n"));
 
     // Without a network, both the command and the app's error say what helps.
     fs::write(app.join("main.js"), ASKING).unwrap();
     let asking = cluster.cli(0, &["app", "deploy", path, "--name", "asking", "--port", "8085"]).ok();
     assert!(asking.stderr.contains("--network default"), "{asking:?}");
     let refused = || asked_at(&cluster, 0, 8085, REQUEST).filter(|(_, body)| body.contains("--network default"));
-    poll::until("fetch says what it lacks", PATIENCE, refused);
+    poll::until("fetch says what it lacks", refused);
 
     cluster.cli(0, &["app", "delete", "shop", "--yes"]).ok();
     assert!(!cluster.cli(0, &["app", "list", "-o", "name"]).ok().stdout.contains("shop"));
     let instances = || Some(cluster.get(0, QUIET)?["machines"].as_array()?.len());
-    poll::until("an app that nobody asks for has no instance", PATIENCE, || (instances()? == 0).then_some(()));
+    poll::until("an app that nobody asks for has no instance", || (instances()? == 0).then_some(()));
     for host in ["quiet.example.org", "quiet100.example.org"] {
         assert_eq!(answer_of(&cluster, host).as_deref(), Some("Hello, world!\n"), "a request waits for one");
     }
@@ -204,7 +204,7 @@ fn deploy_examples(cluster: &Cluster, folder: &Path) {
                 let path = folder.join(name);
                 let path = path.to_str().unwrap();
                 cluster.cli(0, &["app", "init", path, "--example", example]).ok();
-                cluster.cli(0, &[&["app", "deploy", path, "--timeout", "120s"][..], flags].concat()).ok();
+                cluster.cli(0, &[&["app", "deploy", path][..], flags].concat()).ok();
             });
         }
     });
@@ -214,26 +214,26 @@ fn deploy_examples(cluster: &Cluster, folder: &Path) {
 fn said(cluster: &Cluster, at: usize) -> u64 {
     let words = post("/messages", r#"{"name":"Ada","words":"Hi!"}"#);
     let say = || asked_at(cluster, at, 8081, words.as_bytes()).filter(|(head, _)| head.starts_with("http/1.1 201"));
-    let ((_, answer), _) = poll::until("something is said", PATIENCE, say);
+    let ((_, answer), _) = poll::until("something is said", say);
     serde_json::from_str::<Value>(&answer).unwrap()["id"].as_u64().unwrap()
 }
 
 /// Checks that the proxy caches the answers of its origin, and that the reporter finds the origin alive.
 fn looked_at(cluster: &Cluster, at: usize) {
     let proxied = || Some(asked_at(cluster, at, 8082, REQUEST)?.1).filter(|body| body.starts_with("made at"));
-    poll::until("the proxy answers twice the same", PATIENCE, || (proxied()? == proxied()?).then_some(()));
+    poll::until("the proxy answers twice the same", || (proxied()? == proxied()?).then_some(()));
     let last = || {
         let job = cluster.get(at, REPORTER)?;
         Some(job["runs"].as_array().and_then(|runs| runs.last()).cloned().unwrap_or_default())
     };
     let before = last().unwrap()["number"].as_u64();
     cluster.cli(at, &["service", "run", "reporter-cron-1-1"]).ok();
-    poll::until("the reporter has looked", PATIENCE, || {
+    poll::until("the reporter has looked", || {
         let run = last()?;
         (run["number"].as_u64() > before && run["ended_ms"].is_u64() && run["failure"].is_null()).then_some(())
     });
     let reported = || asked_at(cluster, at, 8083, REQUEST).filter(|(_, body)| body.contains("8080/: status 200"));
-    poll::until("it reports", PATIENCE, reported);
+    poll::until("it reports", reported);
 }
 
 #[test]
@@ -246,12 +246,12 @@ fn examples_outlive_their_node_and_updates_and_moves_lose_no_request() {
         let (head, short) = asked_at(&cluster, 0, 8080, post("/", "https://example.org").as_bytes())?;
         head.starts_with("http/1.1 201").then(|| short.trim().rsplit('/').next().unwrap_or_default().to_owned())
     };
-    let (name, _) = poll::until("an address is shortened", PATIENCE, shorten);
+    let (name, _) = poll::until("an address is shortened", shorten);
     let leads = |cluster: &Cluster, at| {
         let (head, _) = asked_at(cluster, at, 8080, get("links", &format!("/{name}")).as_bytes())?;
         head.contains("location: https://example.org/").then_some(())
     };
-    poll::until("it leads there through another node", PATIENCE, || leads(&cluster, 1));
+    poll::until("it leads there through another node", || leads(&cluster, 1));
     let first = said(&cluster, 0);
     looked_at(&cluster, 0);
 
@@ -272,7 +272,7 @@ fn examples_outlive_their_node_and_updates_and_moves_lose_no_request() {
     let gone = owner(&cluster.inspect(0, "chat-1").unwrap()).unwrap();
     cluster.kill_host(gone);
     let at = cluster.other_than(&[gone]);
-    poll::until("it leads there without the node of the chat", PATIENCE, || leads(&cluster, at));
+    poll::until("it leads there without the node of the chat", || leads(&cluster, at));
     assert!(said(&cluster, at) > first, "it has kept what was said");
     looked_at(&cluster, at);
     assert_eq!(cluster.cli(at, &["app", "kv", "get", "links", &name]).ok().stdout, "https://example.org");

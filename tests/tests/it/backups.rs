@@ -3,7 +3,6 @@
 
 use std::net::TcpListener;
 use std::process::Stdio;
-use std::time::Duration;
 
 use serde_json::Value;
 use smartnode_tests::bucket::{ACCESS, BUCKET, Manner, REGION, Server};
@@ -13,8 +12,6 @@ use smartnode_tests::{Cluster, Reply, poll};
 /// A script that writes incompressible data, and then counts on the volume like a database, syncing each number.
 const WRITE: &str = "dd if=/dev/urandom of=/data/noise bs=1M count=8 2>/dev/null; n=0; while :; do n=$((n+1)); \
      echo $n | dd of=/data/count oflag=append conv=notrunc,fsync 2>/dev/null; sleep 0.05; done";
-/// Time-out for each request.
-const SOON: Duration = Duration::from_secs(60);
 
 /// Number of lines on the volume of a machine. Asserts that no number is missing.
 fn counted(cluster: &Cluster, machine: &str) -> u64 {
@@ -38,8 +35,7 @@ fn a_volume_comes_back_from_its_backup() {
     };
     back_up(&[]).expect(1, &["is no directory of this host: mount or make it first"]);
     std::fs::create_dir(&place).unwrap();
-    let (least, _) =
-        poll::until("the machine writes", SOON, || Some(counted(&cluster, "db")).filter(|count| *count > 0));
+    let (least, _) = poll::until("the machine writes", || Some(counted(&cluster, "db")).filter(|count| *count > 0));
     back_up(&[]).ok();
     back_up(&[]).ok();
 
@@ -59,7 +55,7 @@ fn a_volume_comes_back_from_its_backup() {
         let volume: Value = cluster.get(0, "/v1/tenants/default/volumes/data")?;
         volume["backups"]["last_ms"].as_u64()
     };
-    poll::until("the volume's node makes the first backup by itself", SOON, made);
+    poll::until("the volume's node makes the first backup by itself", made);
     assert_eq!(look("list").ok().json()["items"].as_array().unwrap().len(), 1, "older ones are gone");
 }
 
@@ -82,7 +78,7 @@ impl<'a> BackupBucket<'a> {
 
     /// Runs a command that uses the bucket.
     fn cli(&self, words: &[&str]) -> Reply {
-        let mut command = self.cluster.lab.client(0, words);
+        let mut command = self.cluster.client(0, words);
         command.env("AWS_ACCESS_KEY_ID", ACCESS.0).env("AWS_SECRET_ACCESS_KEY", ACCESS.1).env("AWS_REGION", REGION);
         command.env("AWS_ENDPOINT_URL", &self.server.endpoint).env("SMARTNODE_BACKUP_KEY", &self.key);
         Reply::of(&command.stdin(Stdio::null()).output().expect("the CLI runs"))
@@ -157,7 +153,7 @@ fn the_cluster_backs_itself_up_with_what_apps_keep() {
             assert_eq!(planned["problem"], Value::Null);
             planned["last_ms"].as_u64()
         };
-        poll::until("the cluster makes the first backup by itself", SOON, made);
+        poll::until("the cluster makes the first backup by itself", made);
         assert_eq!(place.whole(), 1, "older ones are gone");
         let held = place.cli(&["restore", "--from", &place.to, "--check", "-o", "json"]).ok().json();
         assert_eq!(held["stores"][0], "default/shop");

@@ -1,14 +1,10 @@
 //! What machines use and print outlives them and their nodes.
 
-use std::time::Duration;
-
 use serde_json::Value;
 use smartnode_tests::machines::{IDLE, is_running};
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::web::Web;
 use smartnode_tests::{Cluster, poll};
-
-const COUNTED: Duration = Duration::from_secs(90);
 
 /// What a report has of a meter for a thing.
 fn quantity(report: &Value, name: &str, meter: &str) -> f64 {
@@ -44,9 +40,9 @@ fn a_machine_that_has_moved_is_billed_once_and_a_budget_stops_it() {
             .stdout
             == "hi"
     };
-    poll::until("the shop answers", COUNTED, || ask().then_some(()));
+    poll::until("the shop answers", || ask().then_some(()));
     let report = || acme.cli("usage -o json").ok().json();
-    poll::until("it is counted", COUNTED, || (quantity(&report(), "web", "machine") * 3_600.0 > 5.0).then_some(()));
+    poll::until("it is counted", || (quantity(&report(), "web", "machine") * 3_600.0 > 5.0).then_some(()));
     cluster.cli(0, &words("--tenant acme machine move web --wait")).ok();
     let record = || {
         web.taken()
@@ -54,10 +50,9 @@ fn a_machine_that_has_moved_is_billed_once_and_a_budget_stops_it() {
             .map(|it| it.json())
             .find(|it| it["type"] == "smartnode.usage.machine" && it["subject"] == "web")
     };
-    let first = poll::until("the move has closed a record", COUNTED, record).0["data"]["machine"].as_f64().unwrap();
-    let (both, _) = poll::until("the next node counts on", COUNTED, || {
-        Some(report()).filter(|it| quantity(it, "web", "machine") > first)
-    });
+    let first = poll::until("the move has closed a record", record).0["data"]["machine"].as_f64().unwrap();
+    let (both, _) =
+        poll::until("the next node counts on", || Some(report()).filter(|it| quantity(it, "web", "machine") > first));
     let (hours, passed) =
         (quantity(&both, "web", "machine"), std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap() - begun);
     assert!(
@@ -77,15 +72,11 @@ fn a_machine_that_has_moved_is_billed_once_and_a_budget_stops_it() {
 
     // A second of a machine costs one euro.
     cluster.cli(0, &words("--tenant acme budget set 2 --stop")).ok();
-    poll::until("its machines stop", COUNTED, || {
-        acme.status("web")["reason"].to_string().contains("budget").then_some(())
-    });
-    poll::until("that is told", COUNTED, || {
-        web.taken().iter().any(|it| it.body.contains("100 % of 2.00 EUR")).then_some(())
-    });
+    poll::until("its machines stop", || acme.status("web")["reason"].to_string().contains("budget").then_some(()));
+    poll::until("that is told", || web.taken().iter().any(|it| it.body.contains("100 % of 2.00 EUR")).then_some(()));
     acme.cli("budget set 1000000").expect(4, &[]);
     cluster.cli(0, &words("--tenant acme budget set 1000000 --stop")).ok();
-    poll::until("they run again", COUNTED, || cluster.get(0, "/v1/tenants/acme/machines/web").filter(is_running));
+    poll::until("they run again", || cluster.get(0, "/v1/tenants/acme/machines/web").filter(is_running));
 }
 
 #[test]
@@ -97,7 +88,7 @@ fn lines_are_found_after_their_machine_and_their_node_are_gone() {
     cluster.pack(0);
     cluster.create(0, "foreign", &["--node", "n3"], &format!("echo Needle of another; {IDLE}"));
     acme.start("brief", "--wait", "trap 'echo last NEEDLE >&2; exit' TERM; echo same needle; echo same needle; echo hay; while :; do sleep 0.1; done").ok();
-    poll::until("it has printed", COUNTED, || acme.cli("machine logs brief").stdout.contains("hay").then_some(()));
+    poll::until("it has printed", || acme.cli("machine logs brief").stdout.contains("hay").then_some(()));
     acme.cli("machine delete brief --yes --wait").ok();
     let found = |cluster: &Cluster, tenant: &str| {
         let found = cluster.get(0, &format!("/v1/tenants/{tenant}/logs?search=needle&since=3d")).unwrap_or_default();
@@ -109,23 +100,23 @@ fn lines_are_found_after_their_machine_and_their_node_are_gone() {
             .collect::<Vec<_>>()
     };
     let all = ["same needle", "same needle", "last NEEDLE"];
-    poll::until("all lines are kept", COUNTED, || {
+    poll::until("all lines are kept", || {
         (found(&cluster, "acme") == all && found(&cluster, "default").len() == 1).then_some(())
     });
     let printed = acme.cli("logs brief --search last --since 1h").ok().stdout;
     assert!(printed.ends_with("  brief  last NEEDLE\n") && printed.lines().count() == 1, "{printed}");
     let sent = || web.taken().iter().map(|it| it.body.clone()).collect::<String>();
-    poll::until("the sink has them", COUNTED, || sent().contains("last NEEDLE").then_some(()));
+    poll::until("the sink has them", || sent().contains("last NEEDLE").then_some(()));
     assert!(sent().contains(r#""stringValue":"brief""#) && !sent().contains("another"), "{}", sent());
 
     let copies = |tenant: &str| (0..3).filter(|at| has_logs(&cluster, *at, tenant)).count();
-    poll::until("two nodes have them", COUNTED, || (copies("default") >= 2).then_some(()));
+    poll::until("two nodes have them", || (copies("default") >= 2).then_some(()));
     cluster.kill_host(2);
-    poll::until("they outlive a node", COUNTED, || (found(&cluster, "default") == ["Needle of another"]).then_some(()));
-    poll::until("the ledger takes a write", COUNTED, || {
+    poll::until("they outlive a node", || (found(&cluster, "default") == ["Needle of another"]).then_some(()));
+    poll::until("the ledger takes a write", || {
         (cluster.cli(0, &words("log-retention --size 0")).code == 0).then_some(())
     });
-    poll::until("nothing is kept", COUNTED, || {
+    poll::until("nothing is kept", || {
         (!has_logs(&cluster, 0, "default") && !has_logs(&cluster, 1, "default")).then_some(())
     });
 }

@@ -4,9 +4,9 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use fabric::testing::{deadline, scaled};
 use smartnode_tests::{Cluster, poll};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// The address of clients outside of the cluster.
 const OUTSIDE: &str = "10.77.0.254";
 const HOST: &str = "shop.example.org";
@@ -40,7 +40,7 @@ const BUSY: &str = r#"
 /// Creates a machine on the second node.
 fn make(cluster: &Cluster, name: &str, flags: &[&str], program: &str, arguments: &[&str]) {
     let head = ["machine", "create", name, "--image", "perl", "--node", "n2", "--network", "lan"];
-    let rest = ["--wait", "--timeout", "60s", "--", "/usr/bin/perl", "-e", program];
+    let rest = ["--wait", "--", "/usr/bin/perl", "-e", program];
     cluster.cli(0, &[&head[..], flags, &rest, arguments].concat()).ok();
 }
 
@@ -48,8 +48,8 @@ fn make(cluster: &Cluster, name: &str, flags: &[&str], program: &str, arguments:
 fn ask(cluster: &Cluster, host: usize, port: u16, text: &[u8]) -> io::Result<String> {
     let door = SocketAddr::new(cluster.lab.host(host).address, port);
     // The socket stays in the network outside.
-    let mut stream = cluster.in_network(None, || TcpStream::connect_timeout(&door, Duration::from_secs(1)))?;
-    stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+    let mut stream = cluster.in_network(None, || TcpStream::connect_timeout(&door, scaled(Duration::from_secs(1))))?;
+    stream.set_read_timeout(Some(deadline()))?;
     stream.write_all(text)?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
@@ -81,9 +81,9 @@ fn programs_see_their_clients_and_clients_hear_last_words() {
     for (host, port) in [(0, 8080), (1, 8080), (0, 8081), (1, 8081)] {
         let what = format!("port {port} of n{} leads to a program that sees its client", host + 1);
         let by_tcp = || (ask(&cluster, host, port, b"").ok()? == OUTSIDE).then_some(());
-        poll::until(&format!("{what}, by TCP"), PATIENCE, by_tcp);
+        poll::until(&format!("{what}, by TCP"), by_tcp);
         let by_udp = || (ask_by_datagram(&cluster, host, port).ok()? == OUTSIDE).then_some(());
-        poll::until(&format!("{what}, by UDP"), PATIENCE, by_udp);
+        poll::until(&format!("{what}, by UDP"), by_udp);
     }
 
     make(&cluster, "strict", &["--publish", "8082:80", "--domain", HOST], REFUSER, &[]);
@@ -96,7 +96,7 @@ fn programs_see_their_clients_and_clients_hear_last_words() {
     for (host, port, (sent, told)) in [(0, 8082, big), (1, 8082, big), (0, 80, big), (0, 8083, busy), (1, 8083, busy)] {
         let asked = || ask(&cluster, host, port, sent);
         let is_there = || asked().ok().filter(|answer| answer.ends_with(told));
-        poll::until(&format!("port {port} of n{} leads to its machine", host + 1), PATIENCE, is_there);
+        poll::until(&format!("port {port} of n{} leads to its machine", host + 1), is_there);
         let answers: Vec<io::Result<String>> = (0..20).map(|_| asked()).collect();
         let heard = answers.iter().filter(|answer| answer.as_ref().is_ok_and(|answer| answer.ends_with(told))).count();
         assert_eq!(heard, 20, "port {port} of n{}: {answers:?}", host + 1);

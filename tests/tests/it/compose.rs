@@ -9,11 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use fabric::testing::scaled;
 use serde_json::{Value, json};
 use smartnode_tests::machines::{IDLE, IMAGE};
 use smartnode_tests::{Cluster, Reply, outside, poll};
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Replaces the program of any public file. At each of these ports it answers with the name of its machine and the
 /// port.
@@ -67,14 +66,14 @@ fn an_application_follows_its_file(cluster: &Cluster) {
     let path = path.to_str().expect("a text");
     let up = |greeting: &str| {
         fs::write(path, file(greeting)).expect("a compose file");
-        cluster.cli(0, &["up", "--file", path, "--wait", "--timeout", "60s"]).ok().stderr
+        cluster.cli(0, &["up", "--file", path, "--wait"]).ok().stderr
     };
     let says = |greeting: &str| {
         let has_said = || {
             let said = cluster.cli(0, &["logs", "--file", path, "web"]).ok().stdout;
             said.contains(&format!("| {greeting}\n")).then_some(())
         };
-        poll::until(greeting, PATIENCE, has_said);
+        poll::until(greeting, has_said);
     };
     let keep = |word: &str| fs::write(cluster.path("word"), format!("{word}\n")).expect("a secret");
     keep("hunter2");
@@ -151,7 +150,7 @@ fn an_application_outlives_mistakes(cluster: &Cluster) {
 
 /// Runs a command in a directory, which is also the user's home.
 fn typed(cluster: &Cluster, at: usize, folder: &Path, words: &[&str]) -> Reply {
-    let mut command = cluster.lab.client(at, words);
+    let mut command = cluster.client(at, words);
     command.current_dir(folder).env("HOME", folder).stdin(Stdio::null());
     Reply::of(&command.output().expect("the CLI runs"))
 }
@@ -230,13 +229,13 @@ fn wait_answers(cluster: &Cluster, at: usize, (key, service): (&str, &Value), (p
     let door = SocketAddr::new(cluster.lab.host(at).address, published);
     let ask = || -> io::Result<String> {
         let mut answer = String::new();
-        let mut stream = TcpStream::connect_timeout(&door, Duration::from_secs(2))?;
-        stream.set_read_timeout(Some(Duration::from_secs(6)))?;
+        let mut stream = TcpStream::connect_timeout(&door, scaled(Duration::from_secs(2)))?;
+        stream.set_read_timeout(Some(scaled(Duration::from_secs(6))))?;
         stream.read_to_string(&mut answer)?;
         Ok(answer)
     };
     let answers = || ask().is_ok_and(|answer| answer.ends_with(&format!("{host} {port}\n"))).then_some(());
-    cluster.in_network(None, || poll::until(&format!("{key} answers at {door}"), PATIENCE, answers));
+    cluster.in_network(None, || poll::until(&format!("{key} answers at {door}"), answers));
 }
 
 fn a_public_file_comes_up_and_goes(cluster: &Cluster, folder: &Path, file: &Value) {

@@ -97,7 +97,7 @@ fn a_form_outlives_its_session_and_another_persons_change(cluster: &Cluster, bro
 fn a_project_is_deployed_watched_and_changed_in_a_browser() {
     let cluster = Cluster::of(1, "page");
     cluster.pack(0);
-    let mut ui = cluster.lab.client(0, &["ui"]);
+    let mut ui = cluster.client(0, &["ui"]);
     assert!(ui.env("BROWSER", "true").env("XDG_RUNTIME_DIR", cluster.path("")).output().unwrap().status.success());
     let mut files = fs::read_dir(cluster.path("")).unwrap().map(|entry| entry.unwrap().path());
     let opened = files.find(|path| path.extension().is_some_and(|it| it == "html")).expect("a page for the browser");

@@ -4,7 +4,6 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use serde_json::Value;
 use smartnode_tests::hosts::SmallDisk;
@@ -14,10 +13,6 @@ use smartnode_tests::{Cluster, poll};
 const DISK_MIB: u32 = 512;
 /// Free space on such a disk that counts as none.
 const LEFT_BYTES: u64 = 20 << 20;
-/// Time-out for copies that have to move to another node.
-const MOVED: Duration = Duration::from_secs(60);
-/// Time-out for confirming a node's death and running its machines on another one.
-const FAILOVER: Duration = Duration::from_secs(45);
 
 fn volume(cluster: &Cluster, name: &str) -> Option<Value> {
     cluster.get(0, &format!("/v1/tenants/default/volumes/{name}"))
@@ -40,7 +35,7 @@ fn together(cluster: &Cluster, others: &[usize]) -> usize {
     let told = || {
         format!("the copies come together on none of {others:?}: {:?}", [volume(cluster, "a"), volume(cluster, "b")])
     };
-    poll::until_or(MOVED, look, told).0
+    poll::until_or(look, told).0
 }
 
 fn image(cluster: &Cluster, at: usize, name: &str) -> PathBuf {
@@ -88,7 +83,7 @@ fn copies_lie_together_leave_full_disks_and_are_made_anew_when_cut_off() {
     let path = image(&cluster, first, "a");
     let length = cut_off(&path);
     let is_whole = || (fs::metadata(&path).ok()?.len() == length).then_some(());
-    poll::until("a copy that was cut off is made anew", MOVED, is_whole);
+    poll::until("a copy that was cut off is made anew", is_whole);
     cluster.saved(0, "a");
 
     fill(&cluster.lab.host(first).data_dir);
@@ -98,7 +93,7 @@ fn copies_lie_together_leave_full_disks_and_are_made_anew_when_cut_off() {
     cluster.cli(0, &["volume", "grow", "a", "96MiB"]).ok();
     cluster.cli(0, &["machine", "restart", "db", "--wait"]).ok();
     let has_grown = || volume(&cluster, "a")?["present_bytes"].is_null().then_some(());
-    poll::until("a volume has its new size once its machine was restarted", MOVED, has_grown);
+    poll::until("a volume has its new size once its machine was restarted", has_grown);
     // Writes more than fitted before.
     let write = "/bin/dd if=/dev/zero of=/a/more bs=1M count=70 && : > /a/more";
     cluster.exec(0, "db", &["/bin/sh", "-c", write]).ok();
@@ -106,7 +101,7 @@ fn copies_lie_together_leave_full_disks_and_are_made_anew_when_cut_off() {
     cluster.saved(0, "b");
 
     cluster.kill_host(0);
-    let (found, _) = cluster.wait_elsewhere(second, "db", 0, FAILOVER);
+    let (found, _) = cluster.wait_elsewhere(second, "db", 0);
     assert_eq!(found, second, "it goes where all of its copies are");
     assert_eq!(cluster.exec(second, "db", &["/bin/cat", "/a/word", "/b/word"]).ok().stdout, "a\nb\n");
 }

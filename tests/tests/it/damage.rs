@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use fabric::testing::deadline;
 use smartnode_tests::hosts::SmallDisk;
 use smartnode_tests::machines::{IDLE, is_running, pid};
 use smartnode_tests::{Cluster, http, poll};
@@ -29,7 +30,6 @@ fn tenants(cluster: &Cluster, at: usize) -> BTreeSet<String> {
 /// Waits until a node has all these tenants.
 fn expect_tenants(cluster: &Cluster, at: usize, made: &BTreeSet<String>) {
     poll::until_or(
-        Duration::from_secs(20),
         || made.is_subset(&tenants(cluster, at)).then_some(()),
         || format!("n{} has every acknowledged write; it has {:?} of {made:?}", at + 1, tenants(cluster, at)),
     );
@@ -43,7 +43,7 @@ fn fill_and_return(cluster: &mut Cluster, disk: &SmallDisk, victim: usize, made:
     let write = |made: &mut BTreeSet<String>| {
         let name = format!("t{}", made.len());
         let written = || make(cluster, other, &name).then_some(());
-        poll::until(&format!("n{} writes {name}", other + 1), Duration::from_secs(40), written);
+        poll::until(&format!("n{} writes {name}", other + 1), written);
         made.insert(name);
     };
     for _ in 0..8 {
@@ -54,9 +54,9 @@ fn fill_and_return(cluster: &mut Cluster, disk: &SmallDisk, victim: usize, made:
     let words = || format!("n{} gives up", victim + 1);
     poll::until_every(
         Duration::from_secs(2),
-        Duration::from_secs(60),
+        deadline(),
         || {
-            let over = cluster.cli(victim, &["status"]).code == 7;
+            let over = cluster.cli_stale(victim, &["status"]).code == 7;
             write(made);
             over.then_some(())
         },
@@ -72,7 +72,7 @@ fn fill_and_return(cluster: &mut Cluster, disk: &SmallDisk, victim: usize, made:
     }
     // The other nodes no longer count on the voter, and report that.
     let counted = || (cluster.cli(other, &["status", "-o", "json"]).ok().json()["tolerance"] == 0).then_some(());
-    poll::until("the others know that they may lose nobody", Duration::from_secs(20), counted);
+    poll::until("the others know that they may lose nobody", counted);
 
     // With the disk still full, the start fails at once with the same error. With free space, the voter is back with
     // all data.
@@ -139,7 +139,7 @@ fn a_damaged_log_record_is_named_refused_and_replaced_by_a_new_join() {
         for name in std::iter::once(name.clone()).chain((0..4).map(|at| format!("later-{round}-{at}"))) {
             assert!(make(&cluster, 0, &name), "{name}");
             let words = format!("{name} is in the database");
-            poll::until(&words, Duration::from_secs(20), || holds(&database, &name).then_some(()));
+            poll::until(&words, || holds(&database, &name).then_some(()));
             made.insert(name);
         }
         expect_tenants(&cluster, victim, &made);
@@ -189,7 +189,7 @@ fn a_volume_whose_file_system_has_errors_is_checked_without_being_asked() {
     let device = mounts.lines().find_map(|line| line.strip_prefix("/dev/")?.split_once(" /data ")).unwrap().0;
     std::fs::write(format!("/sys/fs/ext4/{device}/trigger_fs_error"), "a write has failed").unwrap();
     let is_anew = |machine: &serde_json::Value| is_running(machine) && pid(machine) != pid(&made);
-    cluster.wait_machine(0, "db", "is started anew", Duration::from_secs(120), is_anew);
+    cluster.wait_machine(0, "db", "is started anew", is_anew);
     assert!(cluster.say("events").stdout.contains("volume-checked"));
     cluster.exec(0, "db", &["/bin/sh", "-c", "echo again > /data/file"]).ok();
 }

@@ -10,8 +10,6 @@ use smartnode_lab::processes;
 use smartnode_tests::machines::{BEAT, IDLE, owner, pid};
 use smartnode_tests::{Cluster, poll};
 
-/// Time-out for confirming a node's death and running its machines on another one.
-const FAILOVER: Duration = Duration::from_secs(45);
 /// Longest pause between the beats of a machine that was not frozen, in hundredths of a second.
 const PAUSE: u64 = 300;
 /// Time for which the daemon hangs.
@@ -29,7 +27,7 @@ fn a_daemon_that_is_killed_and_back_changes_nothing() {
     cluster.start(home);
     cluster.wait_ready(home);
     cluster.wait_members(3);
-    let (after, _) = cluster.wait_on(home, "m", home, Duration::from_secs(10));
+    let (after, _) = cluster.wait_on(home, "m", home);
     assert_eq!((pid(&after), &after["placement"]["epoch"]), (process, &epoch), "{after}");
     assert_eq!(cluster.expect_running_once(home, "m"), home);
     assert_eq!(cluster.exec(cluster.other_than(&[home]), "m", &["/bin/sh", "-c", "exit 3"]).code, 3);
@@ -44,7 +42,7 @@ fn a_daemon_that_is_killed_and_back_changes_nothing() {
     });
     cluster.start(home);
     cluster.wait_ready(home);
-    let (after, _) = cluster.wait_on(home, "m", home, Duration::from_secs(10));
+    let (after, _) = cluster.wait_on(home, "m", home);
     assert_eq!((pid(&after), &after["placement"]["epoch"]), (process, &epoch), "{after}");
     let beats = cluster.beats(home, &id);
     let pause = beats.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
@@ -65,7 +63,7 @@ fn a_machine_whose_supervisor_dies_is_started_again() {
     let restarted = |machine: &serde_json::Value| {
         smartnode_tests::machines::is_running(machine) && pid(machine).is_some() && pid(machine) != pid(&made)
     };
-    cluster.wait_machine(0, "m", "runs again", Duration::from_secs(20), restarted);
+    cluster.wait_machine(0, "m", "runs again", restarted);
     assert_eq!(cluster.expect_running_once(0, "m"), 0);
     cluster.exec(0, "m", &["/bin/true"]);
 }
@@ -82,10 +80,10 @@ fn a_machine_that_never_restarts_and_loses_its_supervisor_has_not_ended_and_runs
     supervisors.into_iter().for_each(processes::kill);
     let failed =
         |machine: &serde_json::Value| machine["status"]["state"] == "failed" && machine["desired"] == "running";
-    cluster.wait_machine(0, "m", "has failed", Duration::from_secs(20), failed);
+    cluster.wait_machine(0, "m", "has failed", failed);
     poll::stays("it stays so", Duration::from_secs(4), || cluster.inspect(0, "m").is_none_or(|m| failed(&m)));
     // It is still desired to run, so `machine start` starts it again.
-    cluster.cli(0, &["machine", "start", "m", "--wait", "--timeout", "30s"]).ok();
+    cluster.cli(0, &["machine", "start", "m", "--wait"]).ok();
     assert_eq!(cluster.expect_running_once(0, "m"), 0);
     // A host that shuts down asks all machines to end. One of them restarts with it.
     let always = cluster.create(0, "always", &[], IDLE);
@@ -94,8 +92,8 @@ fn a_machine_that_never_restarts_and_loses_its_supervisor_has_not_ended_and_runs
         // The log writer may have ended with its supervisor.
         assert!(matches!(kill(Pid::from_raw(supervisor), Signal::SIGTERM), Ok(()) | Err(Errno::ESRCH)));
     }
-    cluster.wait_machine(0, "m", "has failed", Duration::from_secs(20), failed);
-    cluster.wait_machine(0, "always", "runs again", Duration::from_secs(20), |machine| {
+    cluster.wait_machine(0, "m", "has failed", failed);
+    cluster.wait_machine(0, "always", "runs again", |machine| {
         machine["status"]["state"] == "running" && pid(machine) != pid(&always)
     });
     poll::stays("the other stays so", Duration::from_secs(4), || cluster.inspect(0, "m").is_none_or(|m| failed(&m)));
@@ -110,7 +108,7 @@ fn a_dead_host_s_machine_serves_elsewhere_and_never_twice() {
     let (id, home) = (made["id"].as_str().unwrap().to_owned(), owner(&made).unwrap());
     let other = cluster.other_than(&[home]);
     cluster.kill_host(home);
-    let (next, took) = cluster.wait_elsewhere(other, "m", home, FAILOVER);
+    let (next, took) = cluster.wait_elsewhere(other, "m", home);
     eprintln!("runs elsewhere after {took:?}");
     assert_eq!(cluster.exec(other, "m", &["/bin/cat", "/mark"]).ok().stdout, "once\n");
     let machine = cluster.inspect(other, "m").unwrap();
@@ -118,7 +116,7 @@ fn a_dead_host_s_machine_serves_elsewhere_and_never_twice() {
     cluster.start(home);
     cluster.wait_ready(home);
     cluster.wait_members(3);
-    poll::until("the old copy is put aside", Duration::from_secs(30), || cluster.quarantined(home, &id).then_some(()));
+    poll::until("the old copy is put aside", || cluster.quarantined(home, &id).then_some(()));
     assert_eq!(cluster.expect_running_once(home, "m"), next);
     poll::stays("one copy runs", Duration::from_secs(3), || cluster.copies(&id) == [next]);
 }
@@ -132,17 +130,17 @@ fn a_dead_host_s_disk_is_kept_wherever_its_machine_went_since() {
     let (id, home) = (made["id"].as_str().unwrap().to_owned(), owner(&made).unwrap());
     let other = cluster.other_than(&[home]);
     cluster.kill_host(home);
-    let (next, _) = cluster.wait_elsewhere(other, "m", home, FAILOVER);
+    let (next, _) = cluster.wait_elsewhere(other, "m", home);
     let last = cluster.other_than(&[home, next]);
     cluster.cli(next, &["machine", "move", "m", "--to", &format!("n{}", last + 1), "--wait"]).ok();
     // The node from which the machine was moved away has no reason to keep its copy.
     let disk = cluster.lab.host(next).data_dir.join("machines").join(&id);
-    poll::until("the moved copy is gone", Duration::from_secs(30), || (!disk.exists()).then_some(()));
+    poll::until("the moved copy is gone", || (!disk.exists()).then_some(()));
     assert!(!cluster.quarantined(next, &id));
     cluster.start(home);
     cluster.wait_ready(home);
     cluster.wait_members(3);
-    poll::until("the old copy is put aside", Duration::from_secs(30), || cluster.quarantined(home, &id).then_some(()));
+    poll::until("the old copy is put aside", || cluster.quarantined(home, &id).then_some(()));
     assert_eq!(cluster.expect_running_once(home, "m"), last);
 }
 
@@ -167,17 +165,17 @@ fn an_exclusive_machine_whose_daemon_stays_dead_beats_once() {
     let made = cluster.create(0, "m", &["--exclusive"], BEAT);
     let (id, home) = (made["id"].as_str().unwrap().to_owned(), owner(&made).unwrap());
     let other = cluster.other_than(&[home]);
-    poll::until("it beats", Duration::from_secs(10), || (cluster.beats(home, &id).len() > 5).then_some(()));
+    poll::until("it beats", || (cluster.beats(home, &id).len() > 5).then_some(()));
     cluster.kill_daemon(home);
-    let (next, took) = cluster.wait_elsewhere(other, "m", home, FAILOVER);
+    let (next, took) = cluster.wait_elsewhere(other, "m", home);
     eprintln!("runs elsewhere after {took:?}");
-    poll::until("it beats there", Duration::from_secs(10), || (cluster.beats(next, &id).len() > 20).then_some(()));
+    poll::until("it beats there", || (cluster.beats(next, &id).len() > 20).then_some(()));
     // Its supervisor is alive, and has frozen the machine by itself.
     let last = expect_no_overlap(&cluster, &id, home);
     cluster.start(home);
     cluster.wait_ready(home);
     cluster.wait_members(3);
-    poll::until("the old copy is put aside", Duration::from_secs(30), || cluster.quarantined(home, &id).then_some(()));
+    poll::until("the old copy is put aside", || cluster.quarantined(home, &id).then_some(()));
     assert_eq!(cluster.expect_running_once(home, "m"), next);
     assert_eq!(cluster.beats(home, &id).last(), Some(&last), "the old copy ran on beside the new one");
 }
@@ -193,23 +191,23 @@ fn an_exclusive_machine_never_beats_twice_in_a_partition() {
     // that.
     let control = cluster.create(0, "control", &[], BEAT);
     cluster.cli(0, &["machine", "move", "control", "--to", &format!("n{}", home + 1), "--wait"]);
-    cluster.wait_on(0, "control", home, Duration::from_secs(10));
-    poll::until("it beats", Duration::from_secs(10), || (cluster.beats(home, &id).len() > 5).then_some(()));
+    cluster.wait_on(0, "control", home);
+    poll::until("it beats", || (cluster.beats(home, &id).len() > 5).then_some(()));
     let other = cluster.other_than(&[home]);
     cluster.isolate(home);
-    let (next, took) = cluster.wait_elsewhere(other, "m", home, FAILOVER);
+    let (next, took) = cluster.wait_elsewhere(other, "m", home);
     eprintln!("runs elsewhere after {took:?}");
-    poll::until("it beats there", Duration::from_secs(10), || (cluster.beats(next, &id).len() > 20).then_some(()));
+    poll::until("it beats there", || (cluster.beats(next, &id).len() > 20).then_some(()));
     let last = expect_no_overlap(&cluster, &id, home);
     let control = control["id"].as_str().unwrap();
-    let (elsewhere, _) = cluster.wait_elsewhere(other, "control", home, FAILOVER);
-    poll::until("the control beats twice", Duration::from_secs(10), || {
+    let (elsewhere, _) = cluster.wait_elsewhere(other, "control", home);
+    poll::until("the control beats twice", || {
         let first = *cluster.beats(elsewhere, control).first()?;
         cluster.beats(home, control).last().filter(|last| **last > first).map(drop)
     });
     cluster.heal();
     cluster.wait_members(3);
-    poll::until("the old copy is put aside", Duration::from_secs(30), || cluster.quarantined(home, &id).then_some(()));
+    poll::until("the old copy is put aside", || cluster.quarantined(home, &id).then_some(()));
     assert_eq!(cluster.expect_running_once(home, "m"), next);
     assert_eq!(cluster.beats(home, &id).last(), Some(&last), "the old copy ran on after the partition");
 }
@@ -226,7 +224,7 @@ fn an_exclusive_machine_pauses_without_a_quorum_and_goes_on() {
     let count = |cluster: &Cluster| cluster.beats(home, &id).len();
     // Beats are written every 50 ms, and checked every 20 ms or more.
     let (mut last, mut unchanged) = (count(&cluster), 0);
-    poll::until("it freezes", Duration::from_secs(20), || {
+    poll::until("it freezes", || {
         let now = count(&cluster);
         unchanged = if now == last { unchanged + 1 } else { 0 };
         last = now;
@@ -234,9 +232,9 @@ fn an_exclusive_machine_pauses_without_a_quorum_and_goes_on() {
     });
     let frozen = count(&cluster);
     others.iter().for_each(|at| cluster.start(*at));
-    let (after, _) = cluster.wait_on(home, "m", home, Duration::from_secs(30));
+    let (after, _) = cluster.wait_on(home, "m", home);
     assert_eq!(pid(&after), pid(&made), "paused, not killed");
-    poll::until("it beats on", Duration::from_secs(20), || (count(&cluster) > frozen + 10).then_some(()));
+    poll::until("it beats on", || (count(&cluster) > frozen + 10).then_some(()));
     assert_eq!(cluster.expect_running_once(home, "m"), home);
 }
 
@@ -248,9 +246,9 @@ fn a_daemon_that_hangs_for_20_seconds_makes_no_second_owner() {
     let made = cluster.create(0, "m", &["--exclusive"], BEAT);
     let (id, home) = (made["id"].as_str().unwrap().to_owned(), owner(&made).unwrap());
     let other = cluster.other_than(&[home]);
-    poll::until("it beats", Duration::from_secs(10), || (cluster.beats(home, &id).len() > 5).then_some(()));
+    poll::until("it beats", || (cluster.beats(home, &id).len() > 5).then_some(()));
     cluster.lab.signal_daemon(home, Signal::SIGSTOP);
-    let (next, took) = cluster.wait_elsewhere(other, "m", home, FAILOVER);
+    let (next, took) = cluster.wait_elsewhere(other, "m", home);
     poll::stays("it stays there while the daemon hangs", HANG.saturating_sub(took), || {
         cluster.inspect(other, "m").is_none_or(|machine| owner(&machine) == Some(next))
     });
@@ -273,7 +271,7 @@ fn a_machine_that_has_run_to_its_end_runs_nowhere_again_until_it_is_started() {
     let over = |machine: &serde_json::Value| {
         machine["status"]["state"] == "exited" && machine["status"]["exit_code"] == 4 && machine["desired"] == "stopped"
     };
-    cluster.wait_machine(0, "once", "has ended for all to see", Duration::from_secs(10), over);
+    cluster.wait_machine(0, "once", "has ended for all to see", over);
     let listed = cluster.cli(0, &["machine", "list", "--state", "exited"]).ok().stdout;
     assert!(listed.contains("once") && listed.contains("its program ended with 4"), "{listed}");
 
@@ -286,10 +284,9 @@ fn a_machine_that_has_run_to_its_end_runs_nowhere_again_until_it_is_started() {
             cluster.cli(0, &["machine", "move", name, "--to", &format!("n{}", to + 1), "--wait"]).ok();
         }
     }
-    cluster.wait_on(0, "other", to, Duration::from_secs(10));
-    cluster.wait_machine(0, "once", "has ended, at its new place", Duration::from_secs(10), |machine| {
-        over(machine) && owner(machine) == Some(to)
-    });
+    cluster.wait_on(0, "other", to);
+    cluster
+        .wait_machine(0, "once", "has ended, at its new place", |machine| over(machine) && owner(machine) == Some(to));
     assert_eq!(cluster.copies(&id), Vec::<usize>::new());
     let runs = cluster.lab.host(to).data_dir.join("machines").join(&id).join("upper/runs");
     assert_eq!(std::fs::read_to_string(runs).unwrap(), "ran\n", "once, at its first place");
@@ -297,13 +294,13 @@ fn a_machine_that_has_run_to_its_end_runs_nowhere_again_until_it_is_started() {
     // Its node dies. Running machines are taken over, but not this one.
     cluster.kill_host(to);
     let at = cluster.other_than(&[to]);
-    cluster.wait_elsewhere(at, "other", to, FAILOVER);
+    cluster.wait_elsewhere(at, "other", to);
     poll::stays("it runs nowhere", Duration::from_secs(8), || {
         cluster.copies(&id).is_empty() && cluster.inspect(at, "once").is_none_or(|machine| over(&machine))
     });
     assert!(cluster.inspect(at, "once").is_some_and(|machine| over(&machine)), "it is known to have ended");
     // It runs again when a user starts it.
-    cluster.cli(at, &["machine", "start", "once", "--wait", "--timeout", "60s"]).ok();
+    cluster.cli(at, &["machine", "start", "once", "--wait"]).ok();
     assert_ne!(cluster.expect_running_once(at, "once"), to);
 }
 
@@ -315,11 +312,11 @@ fn what_a_machine_waited_for_is_told_until_its_node_is_back() {
     let made = cluster.create(0, "m", &["--node", "n2"], IDLE);
     cluster.kill_daemon(1);
     let waits = |machine: &serde_json::Value| machine["waiting"].as_str().is_some_and(|why| why.contains("n2"));
-    cluster.wait_machine(0, "m", "waits for n2", FAILOVER, waits);
+    cluster.wait_machine(0, "m", "waits for n2", waits);
     cluster.start(1);
     cluster.wait_ready(1);
     let runs = |machine: &serde_json::Value| pid(machine) == pid(&made) && machine.get("waiting").is_none();
-    cluster.wait_machine(0, "m", "runs on, and waits for nothing", Duration::from_secs(30), runs);
+    cluster.wait_machine(0, "m", "runs on, and waits for nothing", runs);
 }
 
 #[test]
@@ -330,22 +327,22 @@ fn a_supervisor_that_hangs_in_a_partition_makes_no_second_owner() {
     let made = cluster.create(0, "m", &["--exclusive"], BEAT);
     let (id, home) = (made["id"].as_str().unwrap().to_owned(), owner(&made).unwrap());
     let other = cluster.other_than(&[home]);
-    poll::until("it beats", Duration::from_secs(10), || (cluster.beats(home, &id).len() > 5).then_some(()));
+    poll::until("it beats", || (cluster.beats(home, &id).len() > 5).then_some(()));
     let supervisors = processes::supervisors_of(&cluster.lab.host(home).data_dir.join("machines").join(&id));
     // The log writer is a child of the supervisor.
     let supervisor = *supervisors.iter().min().expect("a supervisor");
     cluster.isolate(home);
     kill(Pid::from_raw(supervisor), Signal::SIGSTOP).expect("SIGSTOP");
-    let (next, took) = cluster.wait_elsewhere(other, "m", home, FAILOVER);
+    let (next, took) = cluster.wait_elsewhere(other, "m", home);
     eprintln!("runs elsewhere after {took:?}");
-    poll::until("it beats there", Duration::from_secs(10), || (cluster.beats(next, &id).len() > 20).then_some(()));
+    poll::until("it beats there", || (cluster.beats(next, &id).len() > 20).then_some(()));
     let last = expect_no_overlap(&cluster, &id, home);
     // Only the daemon was left to end it.
     let words = "its supervisor did not hold it before its lease ended";
     assert!(cluster.log(home).contains(words), "the daemon did not fence it");
     cluster.heal();
     cluster.wait_members(3);
-    poll::until("the old copy is put aside", Duration::from_secs(30), || cluster.quarantined(home, &id).then_some(()));
+    poll::until("the old copy is put aside", || cluster.quarantined(home, &id).then_some(()));
     assert_eq!(cluster.expect_running_once(home, "m"), next);
     assert_eq!(cluster.beats(home, &id).last(), Some(&last), "the old copy ran on after the partition");
 }

@@ -4,14 +4,12 @@
 
 use std::fs;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use serde_json::{Value, json};
 use smartnode_tests::http::{self, Answer};
 use smartnode_tests::machines::{IDLE, IMAGE};
 use smartnode_tests::{Cluster, Reply, poll, smartnode};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const SHOP: &str = "/v1/tenants/default/projects/shop";
 
 fn service(script: &str) -> Value {
@@ -34,7 +32,7 @@ fn shop(db: Value, mut web: Value) -> Value {
 
 fn open_gate(cluster: &Cluster, at: usize, machine: &str) {
     let touch = || (cluster.exec(at, machine, &["/bin/sh", "-c", ": > /go"]).code == 0).then_some(());
-    poll::until(&format!("{machine} takes a program"), PATIENCE, touch);
+    poll::until(&format!("{machine} takes a program"), touch);
 }
 
 fn ask(cluster: &Cluster, at: usize, (method, path): (&str, &str), headers: &[&str], body: &Value) -> Answer {
@@ -50,7 +48,7 @@ fn begin(cluster: &Cluster, at: usize, body: &Value) -> String {
 
 fn wait_until(cluster: &Cluster, at: usize, operation: &str, what: &str, is: impl Fn(&Value) -> bool) -> Value {
     let told = || format!("{what}: {:?}", cluster.get(at, operation));
-    poll::until_or(PATIENCE, || cluster.get(at, operation).filter(&is), told).0
+    poll::until_or(|| cluster.get(at, operation).filter(&is), told).0
 }
 
 fn ended(cluster: &Cluster, at: usize, operation: &str) -> Value {
@@ -89,7 +87,7 @@ impl Laptop<'_> {
         let begun = self.curl(method, path, body);
         let path = format!("/v1/operations/{}?wait=done", begun["id"].as_str().unwrap_or_else(|| panic!("{begun}")));
         let look = || Some(self.curl("GET", &path, &Value::Null)).filter(|seen| seen["code"] != "timeout");
-        poll::until("the operation ends", PATIENCE, look).0
+        poll::until("the operation ends", look).0
     }
 
     fn page(&self) -> String {
@@ -127,7 +125,7 @@ fn a_project_by_curl(laptop: &Laptop<'_>) {
     let says = |word: &str| {
         let has = |said: &str| [word, "a page", "turn"].iter().all(|word| said.contains(word));
         let look = || laptop.curl("GET", &format!("{SHOP}/logs"), &Value::Null).as_str().filter(|it| has(it)).map(drop);
-        poll::until(word, PATIENCE, look);
+        poll::until(word, look);
     };
     let plan = laptop.curl("PUT", &format!("{SHOP}?dry_run=true"), &version("first"));
     let made = json!({ "kind": "service", "name": "shop-web", "action": "create" });
@@ -160,7 +158,7 @@ fn an_app_by_curl(laptop: &Laptop<'_>) {
         let end = laptop.change(method, &format!("{HELLO}{path}"), body);
         assert_eq!(end["state"], "done", "{end}");
     };
-    let answers = |text: &str| _ = poll::until(text, PATIENCE, || (laptop.page() == text).then_some(()));
+    let answers = |text: &str| _ = poll::until(text, || (laptop.page() == text).then_some(()));
     done("PUT", "", &saying("one"));
     answers("one undefined");
     let images = laptop.curl("GET", "/v1/tenants/default/images", &Value::Null);
@@ -190,7 +188,7 @@ fn a_project_by_a_client_that_dies(laptop: &Laptop<'_>) {
     fs::write(home.join("shop/compose.yaml"), shop(gated(), web)["source"]["compose"].to_string()).expect("a file");
     let up = ["up", "--file", "shop/compose.yaml", "--wait"];
     let mut client = laptop.command(&up).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the CLI runs");
-    poll::until("the first service is made", PATIENCE, || cluster.inspect(0, "shop-db-1"));
+    poll::until("the first service is made", || cluster.inspect(0, "shop-db-1"));
     client.kill().expect("it waits for the database");
     client.wait().expect("it ends");
     open_gate(cluster, 0, "shop-db-1");

@@ -1,15 +1,8 @@
 //! Disks of machines whose host dies: some machines start without their disk, others wait for it, and disks come back.
 
-use std::time::Duration;
-
 use serde_json::Value;
 use smartnode_tests::machines::{IDLE, IMAGE, owner};
 use smartnode_tests::{Cluster, poll};
-
-/// Time-out for confirming a node's death and running its machines on another one.
-const FAILOVER: Duration = Duration::from_secs(45);
-/// Time-out for a returned node to check its machines.
-const BACK: Duration = Duration::from_secs(30);
 
 /// Creates a machine on a host, and writes a word to its disk.
 fn make(cluster: &Cluster, at: usize, name: &str, flags: &[&str]) {
@@ -44,7 +37,7 @@ fn nobody_loses_the_disk_of_a_machine_unknowingly() {
     // A program that does not start leaves no disk that is worth keeping, however often it is tried.
     cluster.cli(0, &["machine", "create", "lame", "--image", IMAGE, "--network", "none", "--", "/no/such"]).ok();
     let tried = |machine: &Value| machine["waiting"].as_str().is_some_and(|why| why.contains("attempt 4"));
-    cluster.wait_machine(0, "lame", "has been tried three times", BACK, tried);
+    cluster.wait_machine(0, "lame", "has been tried three times", tried);
     assert_eq!(kept(&cluster, "lame"), None);
     cluster.cli(0, &["machine", "delete", "lame", "--yes", "--wait"]).ok();
 
@@ -56,29 +49,29 @@ fn nobody_loses_the_disk_of_a_machine_unknowingly() {
     cluster.kill_host(home);
 
     // This machine starts on another node, and users are informed about its disk.
-    cluster.wait_elsewhere(0, "db", home, FAILOVER);
+    cluster.wait_elsewhere(0, "db", home);
     let machine = cluster.inspect(1, "db").unwrap();
     assert_eq!(machine["left_disk"]["node"], "n3", "{machine}");
     let events = cluster.cli(1, &["events"]).ok().stdout;
     assert!(events.contains("machine-without-disk"), "{events}");
     assert!(events.contains("without its disk, which is on n3"), "{events}");
     // Others wait until a user abandons their disks.
-    cluster.wait_machine(0, "patient", "says what it waits for", FAILOVER, waits);
-    cluster.wait_machine(0, "hasty", "says what it waits for", FAILOVER, waits);
+    cluster.wait_machine(0, "patient", "says what it waits for", waits);
+    cluster.wait_machine(0, "hasty", "says what it waits for", waits);
     cluster.cli(0, &["disk", "abandon", "hasty", "--yes"]).ok();
-    cluster.wait_elsewhere(0, "hasty", home, FAILOVER);
+    cluster.wait_elsewhere(0, "hasty", home);
     // A deleted machine releases its name and port before its node is back.
     cluster.cli(0, &["machine", "delete", "gone", "--yes", "--wait"]).ok();
     cluster.create(0, "gone", &["--publish", "8088:80"], IDLE);
 
     cluster.start(home);
     cluster.wait_ready(home);
-    cluster.wait_on(0, "patient", home, BACK);
+    cluster.wait_on(0, "patient", home);
     assert!(has_word(&cluster, "patient"), "it has its disk");
     assert!(!has_word(&cluster, "db"), "it has another one");
-    let (old, _) = poll::until("the old disk is listed", BACK, || kept(&cluster, "db"));
+    let (old, _) = poll::until("the old disk is listed", || kept(&cluster, "db"));
     cluster.cli(0, &["disk", "restore", &old, "--wait"]).ok();
-    poll::until("it has its old disk", BACK, || has_word(&cluster, "db").then_some(()));
+    poll::until("it has its old disk", || has_word(&cluster, "db").then_some(()));
     assert_eq!(cluster.expect_running_once(0, "db"), home);
     assert!(cluster.inspect(0, "db").unwrap()["left_disk"].is_null());
     // The disk from the time in between is now set aside, until it is deleted.
@@ -88,9 +81,9 @@ fn nobody_loses_the_disk_of_a_machine_unknowingly() {
     assert_eq!(kept(&cluster, "db"), None);
 
     // The disk of a deleted machine can be given to a machine that was created since.
-    let (old, _) = poll::until("its disk is listed", BACK, || kept(&cluster, "gone"));
+    let (old, _) = poll::until("its disk is listed", || kept(&cluster, "gone"));
     let next = format!("smartnode disk restore {old} --to gone");
     cluster.cli(0, &["disk", "restore", &old]).expect(3, &["is deleted", &next]);
     cluster.cli(0, &["disk", "restore", &old, "--to", "gone", "--wait"]).ok();
-    poll::until("it has the disk of the former one", BACK, || has_word(&cluster, "gone").then_some(()));
+    poll::until("it has the disk of the former one", || has_word(&cluster, "gone").then_some(()));
 }

@@ -1,14 +1,9 @@
 //! One command that finds the cause of a problem, and one file for the people who help.
 #![expect(clippy::disallowed_methods, reason = "writes a node's log, and reads its token")]
 
-use std::time::Duration;
-
 use serde_json::Value;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::{Cluster, Reply, poll};
-
-/// Time-out for confirming two deaths.
-const DEATHS: Duration = Duration::from_secs(45);
 
 fn doctor(cluster: &Cluster) -> Reply {
     let data = cluster.lab.host(0).data_dir.display().to_string();
@@ -27,9 +22,7 @@ fn a_lost_quorum_is_found_and_a_bundle_tells_no_secret() {
     let mut cluster = Cluster::of(3, "doctor");
     let healthy = doctor(&cluster).ok().json();
     for check in ["daemon", "quorum", "nodes", "versions", "ports"] {
-        // Other tests may keep this host busy.
-        let is_well = |(result, words): (String, String)| result == "ok" || words.contains("it is overloaded");
-        assert!(found(&healthy, check).is_some_and(is_well), "{check}: {healthy}");
+        assert!(found(&healthy, check).is_some_and(|(result, _)| result == "ok"), "{check}: {healthy}");
     }
 
     cluster.pack(0);
@@ -47,9 +40,10 @@ fn a_lost_quorum_is_found_and_a_bundle_tells_no_secret() {
         assert!(!text.contains(secret), "{secret} is in the bundle");
     }
 
+    cluster.use_stale_reads();
     cluster.kill_host(1);
     cluster.kill_host(2);
-    poll::until("doctor names those who have to come back", DEATHS, || {
+    poll::until("doctor names those who have to come back", || {
         let (result, words) = found(&doctor(&cluster).json(), "quorum")?;
         (result == "problem" && words.contains("n2") && words.contains("n3")).then_some(())
     });

@@ -6,6 +6,7 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+use fabric::testing::{deadline, scaled};
 use smartnode_tests::{Cluster, http, poll};
 
 const HOST: &str = "shop.example.org";
@@ -51,8 +52,8 @@ const SERVER: &str = r#"
 fn connect(cluster: &Cluster) -> io::Result<TcpStream> {
     let door = SocketAddr::new(cluster.lab.host(0).address, 80);
     // Connects from outside of the cluster. The socket stays in that network.
-    let stream = cluster.in_network(None, || TcpStream::connect_timeout(&door, Duration::from_secs(1)))?;
-    stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+    let stream = cluster.in_network(None, || TcpStream::connect_timeout(&door, scaled(Duration::from_secs(1))))?;
+    stream.set_read_timeout(Some(deadline()))?;
     Ok(stream)
 }
 
@@ -91,7 +92,7 @@ fn shop() -> Cluster {
 #[ignore = "needs root and namespaces"]
 fn a_domain_leads_to_machines_on_any_node_and_outlives_one() {
     let mut cluster = shop();
-    poll::until("both machines answer", Duration::from_secs(30), || {
+    poll::until("both machines answer", || {
         let names: BTreeSet<String> = (0..4).filter_map(|_| name(&ask(&cluster, "GET /", b""))).collect();
         (names.len() == 2).then_some(())
     });
@@ -120,7 +121,7 @@ fn a_domain_leads_to_machines_on_any_node_and_outlives_one() {
     assert_eq!(&back, b"HELLO");
 
     cluster.kill_host(2);
-    poll::until("the other machine has all to do", Duration::from_secs(60), || {
+    poll::until("the other machine has all to do", || {
         let answer = ask(&cluster, "GET /", b"");
         assert!(name(&answer).is_some(), "a request has failed: {answer:?}");
         let domains = cluster.get(0, "/v1/tenants/default/domains")?;
@@ -138,7 +139,7 @@ fn a_domain_leads_to_machines_on_any_node_and_outlives_one() {
     let add = |domain: &str| cluster.cli(1, &[&["certificate", "add", domain][..], &files].concat());
     add("other.example.org").expect(1, &["shop.example.org"]);
     add(HOST).ok();
-    poll::until("HTTP leads to HTTPS", Duration::from_secs(20), || {
+    poll::until("HTTP leads to HTTPS", || {
         let answer = ask(&cluster, "GET /a", b"").to_lowercase();
         answer.contains(&format!("location: https://{HOST}/a\r\n")).then_some(())
     });

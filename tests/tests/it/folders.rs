@@ -6,13 +6,11 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::Duration;
 
 use serde_json::json;
 use smartnode_tests::machines::{IDLE, owner};
 use smartnode_tests::{Cluster, Reply, poll};
 
-const PATIENCE: Duration = Duration::from_secs(30);
 /// An image that declares the volume `/data`.
 const KEEPER: &str = "keeper";
 
@@ -26,7 +24,7 @@ struct Shop<'a> {
 
 impl Shop<'_> {
     fn typed(&self, words: &[&str]) -> Reply {
-        let mut command = self.cluster.lab.client(0, words);
+        let mut command = self.cluster.client(0, words);
         command.current_dir(&self.folder).env("HOME", &self.folder).env_remove("XDG_STATE_HOME").stdin(Stdio::null());
         Reply::of(&command.output().expect("the CLI runs"))
     }
@@ -50,13 +48,13 @@ impl Shop<'_> {
         let services = json!({ "db": db, "web": web, "reader": service("", &["./site:/srv:ro"]) });
         // JSON is valid YAML.
         self.write("compose.yaml", &json!({ "name": "shop", "services": services }).to_string());
-        self.typed(&[&["up", "--wait", "--timeout", "60s"][..], flags].concat()).ok().stderr
+        self.typed(&[&["up", "--wait"][..], flags].concat()).ok().stderr
     }
 
     /// Waits until a machine has this text in a file.
     fn has(&self, machine: &str, path: &str, text: &str) {
         let look = || (self.cluster.exec(0, machine, &["/bin/cat", path]).stdout == text).then_some(());
-        poll::until(&format!("{path} of {machine} is {text:?}"), PATIENCE, look);
+        poll::until(&format!("{path} of {machine} is {text:?}"), look);
     }
 }
 

@@ -1,15 +1,9 @@
 //! Machines that write to one volume have one node: they are placed, moved and taken over together.
 
-use std::time::Duration;
-
 use serde_json::Value;
 use smartnode_tests::machines::{IDLE, owner};
 use smartnode_tests::{Cluster, poll};
 
-/// Time-out for confirming a node's death and running its machines on another one.
-const FAILOVER: Duration = Duration::from_secs(45);
-/// Time-out for a machine or a copy to be where it belongs.
-const MOVED: Duration = Duration::from_secs(30);
 /// The machines that run, and those that write to the shared volume.
 const RUNNING: [&str; 3] = ["web", "worker", "db"];
 const WRITERS: [&str; 2] = ["web", "worker"];
@@ -51,7 +45,7 @@ fn holder(cluster: &Cluster, at: usize) -> String {
         // While a copy moves to another node, there are two.
         (one.len() == 1 && one == other).then(|| one[0].clone())
     };
-    poll::until("the copies of both volumes are on one node", MOVED, look).0
+    poll::until("the copies of both volumes are on one node", look).0
 }
 
 #[test]
@@ -84,7 +78,7 @@ fn a_web_server_with_its_workers_and_database_stays_together() {
     let before = counted(&cluster, 0);
     let moved = cluster.cli(0, &["machine", "move", "worker", "--to", &to, "--wait", "-o", "json"]).ok().json();
     assert_eq!(moved["moves"].as_array().map(Vec::len), Some(4), "{moved}");
-    RUNNING.iter().for_each(|name| drop(cluster.wait_on(0, name, next, MOVED)));
+    RUNNING.iter().for_each(|name| drop(cluster.wait_on(0, name, next)));
     assert_eq!(on(&cluster, 0, "cron"), Some(next));
     expect_past(&cluster, 0, before);
 
@@ -93,7 +87,7 @@ fn a_web_server_with_its_workers_and_database_stays_together() {
     let (least, holder) = (counted(&cluster, asked), holder(&cluster, asked));
     ["data", "uploads"].iter().for_each(|volume| drop(cluster.saved(asked, volume)));
     cluster.kill_host(next);
-    let places = RUNNING.map(|name| format!("n{}", cluster.wait_elsewhere(asked, name, next, FAILOVER).0 + 1));
+    let places = RUNNING.map(|name| format!("n{}", cluster.wait_elsewhere(asked, name, next).0 + 1));
     assert!(places.iter().all(|place| *place == holder), "they go where the copies are: {places:?}, not {holder}");
     expect_past(&cluster, asked, least);
     assert_eq!(cluster.exec(asked, "db", &["/bin/cat", "/data/word"]).ok().stdout, "kept\n");

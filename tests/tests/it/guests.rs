@@ -5,6 +5,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
 
+use fabric::testing::scaled;
 use serde_json::Value;
 use smartnode_lab::processes;
 use smartnode_tests::guests::{BOOT, tiny};
@@ -23,7 +24,7 @@ fn shell(cluster: &Cluster, line: &str) {
 
 /// Types into a command, and reads its output until that has these bytes.
 fn converse(cluster: &Cluster, line: &str, typed: &[u8], expected: &[u8]) {
-    let mut command = cluster.lab.client(0, &words(line));
+    let mut command = cluster.client(0, &words(line));
     let mut running = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     running.stdin.as_mut().unwrap().write_all(typed).unwrap();
     let (mut said, mut piece) = (Vec::new(), [0; 512]);
@@ -61,7 +62,9 @@ fn a_virtual_machine_is_used_like_any_machine() {
     let made = cluster.say(&format!("machine create web --image {image} {SMALL} {flags} --health-interval 1s"));
     let hypervisor = cluster.get(0, "/v1/nodes/n1").unwrap()["gossip"]["hypervisor"].as_str().unwrap().to_owned();
     assert_eq!(made.stderr.contains("is emulated"), hypervisor.starts_with("emulation"), "{made:?}");
-    cluster.wait_machine(0, "web", "is healthy", BOOT, |it| it["status"]["health"] == "healthy");
+    poll::within("web is healthy", scaled(BOOT), || {
+        cluster.inspect(0, "web").filter(|it| it["status"]["health"] == "healthy")
+    });
     assert_eq!(cluster.fetch_on(0, "http://127.0.0.1:8080/"), PAGE);
     let seed = cluster.in_guest(0, "web", "cat /seed/meta-data /seed/user-data /sys/block/vdb/serial");
     assert!(
@@ -100,8 +103,10 @@ fn a_virtual_machine_is_used_like_any_machine() {
 
     // One that has no agent says so, and one that ignores its power button is switched off.
     cluster.in_guest(0, "web", "touch /disk/stubborn; (sleep 1; killall qemu-ga) > /dev/null 2>&1 &");
-    poll::until("no agent answers", BOOT, || cluster.exec(0, "web", &["true"]).stderr.find("lacks qemu-guest-agent"));
-    cluster.say("machine stop web --wait --timeout 2m");
+    poll::within("no agent answers", scaled(BOOT), || {
+        cluster.exec(0, "web", &["true"]).stderr.find("lacks qemu-guest-agent")
+    });
+    cluster.say("machine stop web --wait");
     assert_eq!(cluster.inspect(0, "web").unwrap()["status"]["exit_code"], 137);
     cluster.cli(0, &words("machine update web --set kind=\"container\"")).expect_failure("keeps its kind");
 }
@@ -160,9 +165,9 @@ fn counted(cluster: &Cluster, at: usize) -> usize {
 /// The QEMU that waits there is killed.
 fn its_destination_dies(cluster: &Cluster, at: usize, line: &str) {
     let id = cluster.inspect(0, "db").unwrap()["id"].as_str().unwrap().to_owned();
-    let moving = cluster.lab.client(0, &words(line)).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let moving = cluster.client(0, &words(line)).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let directory = cluster.lab.host(at).data_dir.join("machines").join(&id);
-    let (waiting, _) = poll::until("a monitor waits", BOOT, || {
+    let (waiting, _) = poll::within("a monitor waits", scaled(BOOT), || {
         Some(processes::supervisors_of(&directory)).filter(|it| !it.is_empty())
     });
     processes::kill_together(&waiting);
@@ -174,10 +179,10 @@ fn its_destination_dies(cluster: &Cluster, at: usize, line: &str) {
 fn its_destination_fails_after_the_switch(cluster: &Cluster, at: usize, line: &str) {
     let id = cluster.inspect(0, "db").unwrap()["id"].as_str().unwrap().to_owned();
     let directory = cluster.lab.host(at).data_dir.join("machines").join(id);
-    poll::until("nothing of the last move is left", BOOT, || (!directory.exists()).then_some(()));
+    poll::within("nothing of the last move is left", scaled(BOOT), || (!directory.exists()).then_some(()));
     assert_eq!(cluster.get(0, "/v1/disks").unwrap()["items"], Value::Array(vec![]));
-    let moving = cluster.lab.client(0, &words(line)).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    poll::until("a monitor waits", BOOT, || fs::write(directory.join("volumes"), "").ok());
+    let moving = cluster.client(0, &words(line)).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    poll::within("a monitor waits", scaled(BOOT), || fs::write(directory.join("volumes"), "").ok());
     Reply::of(&moving.wait_with_output().unwrap()).expect_failure("it did not start at the new place");
 }
 
@@ -206,7 +211,7 @@ fn a_virtual_machine_moves_while_it_runs_and_outlives_its_host() {
         let before = counted(&cluster, 0);
         cluster.say(&to(at));
         assert_eq!((home(&cluster), cluster.in_guest(0, "db", BOOT_ID)), (at, booted.clone()));
-        poll::until("it writes there", BOOT, || (counted(&cluster, 0) > before).then_some(()));
+        poll::within("it writes there", scaled(BOOT), || (counted(&cluster, 0) > before).then_some(()));
         becomes(PAGE, || cluster.fetch_on(0, "http://127.0.0.1:8080/"));
         assert_eq!(cluster.expect_running_once(0, "db"), at);
     }
@@ -223,13 +228,13 @@ fn a_virtual_machine_moves_while_it_runs_and_outlives_its_host() {
     its_destination_fails_after_the_switch(&cluster, second, &to(second));
     assert_eq!((cluster.expect_running_once(0, "db"), cluster.in_guest(0, "db", BOOT_ID)), (first, booted.clone()));
     let before = counted(&cluster, 0);
-    poll::until("it writes at its source", BOOT, || (counted(&cluster, 0) > before).then_some(()));
+    poll::within("it writes at its source", scaled(BOOT), || (counted(&cluster, 0) > before).then_some(()));
 
     // A snapshot during a move is made or refused.
     cluster.say(&format!("node drain n{}", first + 1));
     let snapshot = cluster.cli(0, &words("snapshot create db-disk meanwhile"));
     assert!(snapshot.code == 0 || snapshot.stderr.contains("mov"), "{snapshot:?}");
-    cluster.wait_elsewhere(0, "db", first, BOOT);
+    cluster.wait_elsewhere(0, "db", first);
     assert_eq!(cluster.in_guest(0, "db", BOOT_ID), booted);
     cluster.say(&format!("node uncordon n{}", first + 1));
     let calls = cluster.calls();
@@ -241,7 +246,7 @@ fn a_virtual_machine_moves_while_it_runs_and_outlives_its_host() {
     let dead = home(&cluster);
     cluster.kill_host(dead);
     let alive = cluster.other_than(&[dead]);
-    cluster.wait_elsewhere(alive, "db", dead, BOOT);
+    cluster.wait_elsewhere(alive, "db", dead);
     assert_ne!(cluster.in_guest(alive, "db", BOOT_ID), booted);
     assert!(counted(&cluster, alive) >= written);
 }

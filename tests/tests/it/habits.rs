@@ -3,13 +3,10 @@
 
 use std::fs;
 use std::process::Stdio;
-use std::time::Duration;
 
 use serde_json::json;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::{Cluster, Reply, poll};
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Asks 127.0.0.11 for the IPv4 address of a name, as nginx does with `resolver 127.0.0.11`.
 const ASKER: &str = r#"
@@ -38,7 +35,7 @@ fn names_and_single_commands_are_those_of_docker() {
     let file = json!({ "services": { "prosody": prosody, "web": web } });
     fs::write(folder.join("compose.yaml"), file.to_string()).expect("a compose file");
     let typed = |words: &[&str]| {
-        let mut command = cluster.lab.client(0, words);
+        let mut command = cluster.client(0, words);
         command.current_dir(&folder).env("HOME", &folder).stdin(Stdio::null());
         Reply::of(&command.output().expect("the CLI runs"))
     };
@@ -57,7 +54,7 @@ fn names_and_single_commands_are_those_of_docker() {
     let address = service["addresses"][0]["addresses"][0].as_str().expect("the service has an address");
     for name in ["prosody", "xmpp.meet.jitsi", "prosody.default.internal"] {
         let ask = || cluster.exec(0, "meet-web-1", &["/usr/bin/perl", "-e", ASKER, name]).stdout;
-        poll::until(&format!("{name} is found"), PATIENCE, || (ask() == format!("{address}\n")).then_some(()));
+        poll::until(&format!("{name} is found"), || (ask() == format!("{address}\n")).then_some(()));
     }
 
     let once = typed(&["run", "--like", "web", "--", "/bin/sh", "-c", "echo $WORD; echo trouble >&2; exit 7"]);
@@ -65,5 +62,5 @@ fn names_and_single_commands_are_those_of_docker() {
     assert_eq!(once.stdout, "hello\n");
     let machines = || cluster.cli(0, &["machine", "list", "-o", "name"]).ok().stdout;
     let is_gone = || (machines() == "meet-prosody-1\nmeet-web-1\n").then_some(());
-    poll::until("its machine is deleted", PATIENCE, is_gone);
+    poll::until("its machine is deleted", is_gone);
 }

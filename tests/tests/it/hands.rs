@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use fabric::testing::deadline;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::pty::{OpenptyResult, Winsize, openpty};
 use nix::sys::signal::{Signal, kill};
@@ -18,8 +19,6 @@ use nix::unistd::Pid;
 use smartnode_tests::machines::{IMAGE, owner};
 use smartnode_tests::{Cluster, poll};
 
-/// Time-out for every answer.
-const LIMIT: Duration = Duration::from_secs(30);
 /// Detaches from a terminal.
 const CTRL_P_CTRL_Q: &str = "\x10\x11";
 /// A script that prints how often it has been started.
@@ -71,7 +70,7 @@ impl Person {
     }
 
     fn sees(&self, words: &str) {
-        poll::until_or(LIMIT, || self.has_seen(words), || format!("{words:?} on the screen: {:?}", self.seen.borrow()));
+        poll::until_or(|| self.has_seen(words), || format!("{words:?} on the screen: {:?}", self.seen.borrow()));
     }
 
     /// Types a line again and again until its answer appears.
@@ -81,12 +80,12 @@ impl Person {
             self.has_seen(answer)
         };
         let seen = || format!("{answer:?} on the screen: {:?}", self.seen.borrow());
-        poll::until_every(Duration::from_millis(200), LIMIT, ask, seen);
+        poll::until_every(Duration::from_millis(200), deadline(), ask, seen);
     }
 
     /// Waits until a client has ended, and returns its exit code.
     fn left_by(&self, client: &mut Child) -> Option<i32> {
-        let (status, _) = poll::until("the client ends", LIMIT, || client.try_wait().expect("a client"));
+        let (status, _) = poll::until("the client ends", || client.try_wait().expect("a client"));
         assert!(self.is_plain(), "the terminal is as it was before");
         status.code()
     }
@@ -94,7 +93,7 @@ impl Person {
 
 fn a_terminal_is_the_persons_own(cluster: &Cluster, at: usize) {
     let person = Person::new(30, 90);
-    let mut shell = person.starts(cluster.lab.client(at, &["exec", "-it", "web", "/bin/sh"]));
+    let mut shell = person.starts(cluster.client(at, &["exec", "-it", "web", "/bin/sh"]));
     person.types("stty size; tty\n");
     person.sees("30 90");
     person.sees("/dev/pts/0");
@@ -113,8 +112,8 @@ fn a_console_is_left_and_its_program_stays(cluster: &Cluster, at: usize, home: u
     cluster.create(at, "parrot", &["-it", "--node", &format!("n{}", home + 1)], PARROT);
     for word in ["one", "two"] {
         let person = Person::new(24, 80);
-        let mut console = person.starts(cluster.lab.client(at, &["machine", "console", "parrot"]));
-        poll::until("every key goes to the program", LIMIT, || (!person.is_plain()).then_some(()));
+        let mut console = person.starts(cluster.client(at, &["machine", "console", "parrot"]));
+        poll::until("every key goes to the program", || (!person.is_plain()).then_some(()));
         person.types(&format!("{word}\n"));
         person.sees(&format!("heard {word}"));
         person.types(CTRL_P_CTRL_Q);
@@ -126,12 +125,12 @@ fn a_console_is_left_and_its_program_stays(cluster: &Cluster, at: usize, home: u
 
 fn a_log_goes_with_its_machine(cluster: &Cluster, at: usize, home: usize) {
     let heard = cluster.path("heard");
-    let mut follow = cluster.lab.client(at, &["logs", "-f", "web"]);
+    let mut follow = cluster.client(at, &["logs", "-f", "web"]);
     let mut follower =
         follow.stdin(Stdio::null()).stdout(File::create(&heard).expect("a file")).spawn().expect("the CLI");
     let hears = |all: &str| {
         let is = || fs::read_to_string(&heard).unwrap_or_default();
-        poll::until_or(LIMIT, || (is() == all).then_some(()), || format!("the follower hears {all:?}: {:?}", is()));
+        poll::until_or(|| (is() == all).then_some(()), || format!("the follower hears {all:?}: {:?}", is()));
     };
     hears("run 0\n");
     cluster.cli(at, &["machine", "move", "web", "--to", &format!("n{}", at + 1), "--wait"]).ok();
@@ -139,7 +138,7 @@ fn a_log_goes_with_its_machine(cluster: &Cluster, at: usize, home: usize) {
     assert_eq!(cluster.cli(home, &["machine", "logs", "web"]).ok().stdout, "run 0\nrun 1\n");
     assert_eq!(cluster.cli(home, &["machine", "logs", "web", "--since", "1h", "-n", "1"]).ok().stdout, "run 1\n");
     cluster.cli(at, &["machine", "stop", "web", "--wait"]).ok();
-    poll::until("there is no more to follow", LIMIT, || follower.try_wait().expect("a follower"));
+    poll::until("there is no more to follow", || follower.try_wait().expect("a follower"));
 }
 
 /// During these copies the machine is stopped and started.
@@ -170,7 +169,7 @@ fn copies_keep_to_the_machine(cluster: &Cluster, at: usize) {
 
 fn the_overview_leads_to_logs_shells_and_changes(cluster: &Cluster, at: usize) {
     let person = Person::new(30, 140);
-    let mut top = person.starts(cluster.lab.client(at, &["top"]));
+    let mut top = person.starts(cluster.client(at, &["top"]));
     person.sees("2 of 2 nodes alive");
     person.types("/web\rl");
     person.sees("run 0");

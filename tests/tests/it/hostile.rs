@@ -1,7 +1,6 @@
 //! Invalid input at the real sockets: each gets a clear error, and the node keeps running.
 
 use std::io::Write;
-use std::time::Duration;
 
 use smartnode_tests::http::{self, Answer};
 use smartnode_tests::{Cluster, poll, smartnode};
@@ -92,7 +91,7 @@ fn garbage_at_the_fabric_port_changes_nothing() {
         .args([&namespace, "bash", "-c", &script])
         .spawn()
         .expect("a source of noise");
-    poll::until("the noise ends", Duration::from_secs(60), || {
+    poll::until("the noise ends", || {
         for at in 0..2 {
             // On a busy host a node may be suspected for a moment, but none may be declared dead.
             let nodes = cluster.cli(at, &["node", "list", "-o", "json"]).ok().json();

@@ -1,12 +1,8 @@
 //! Hosts whose disks were copied, and hosts whose addresses change.
 
-use std::time::Duration;
-
+use fabric::testing::deadline;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::{Cluster, poll};
-
-/// Time-out for the other nodes to notice a change of a host.
-const NOTICED: Duration = Duration::from_secs(45);
 
 /// Copies the disk of a stopped node to another host, which then also has its name.
 fn clone_disk(cluster: &mut Cluster, from: usize, to: usize) {
@@ -21,6 +17,7 @@ fn clone_disk(cluster: &mut Cluster, from: usize, to: usize) {
 fn a_copy_of_a_node_says_where_the_node_runs_and_stops() {
     let mut cluster = Cluster::of(3, "clone");
     cluster.lab.add_host().expect("a host");
+    cluster.set_load(3, 0);
     cluster.stop(1);
     clone_disk(&mut cluster, 1, 3);
     cluster.start(1);
@@ -40,7 +37,7 @@ fn a_copy_of_a_node_says_where_the_node_runs_and_stops() {
     clone_disk(&mut cluster, 1, 3);
     cluster.start(1);
     cluster.start(3);
-    let ((gone, code), _) = poll::until("one of the two gives way", NOTICED, || {
+    let ((gone, code), _) = poll::until("one of the two gives way", || {
         [1, 3].into_iter().find_map(|at| Some((at, cluster.lab.daemon_ended(at)?.code())))
     });
     assert_eq!(code, Some(4), "{}", cluster.log(gone));
@@ -65,7 +62,7 @@ fn a_copy_of_a_node_says_where_the_node_runs_and_stops() {
         cluster.run_on(at, "sh", &["-c", quick]).ok();
     }
     cluster.start(gone);
-    let (ended, _) = poll::until("the copy gives way", 3 * NOTICED, || cluster.lab.daemon_ended(gone));
+    let (ended, _) = poll::within("the copy gives way", 2 * deadline(), || cluster.lab.daemon_ended(gone));
     assert_eq!(ended.code(), Some(4), "{}", cluster.log(gone));
     for at in [0, 2, stays] {
         cluster.wait_alive(at, 3);
@@ -82,15 +79,13 @@ fn readdress(cluster: &Cluster, at: usize, from: &str, to: &str) {
 /// Waits until n1 knows n2 by an address and reaches a machine there.
 fn expect_reached(cluster: &Cluster, address: &str) {
     let address = format!("{address}:7420");
-    poll::until(&format!("n2 is known at {address}"), NOTICED, || {
+    poll::until(&format!("n2 is known at {address}"), || {
         let nodes = cluster.get(0, "/v1/nodes")?;
         let mut nodes = nodes["items"].as_array()?.iter();
         let known = nodes.any(|node| node["name"] == "n2" && node["address"] == address && node["liveness"] == "alive");
         known.then_some(())
     });
-    poll::until("its machine is reached", NOTICED, || {
-        (cluster.exec(0, "m", &["/bin/ls", "/"]).code == 0).then_some(())
-    });
+    poll::until("its machine is reached", || (cluster.exec(0, "m", &["/bin/ls", "/"]).code == 0).then_some(()));
 }
 
 #[test]

@@ -5,21 +5,19 @@ use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::Duration;
 
 use serde_json::Value;
 use smartnode_tests::machines::{IDLE, IMAGE};
 use smartnode_tests::registry::Registry;
 use smartnode_tests::{Cluster, Reply, poll};
 
-const PATIENCE: Duration = Duration::from_secs(30);
 /// The login that the registry accepts, and its stored form.
 const PASSWORD: &str = "right-one";
 const HTPASSWD: &str = "me:$2b$04$j1VdyyCdcZs4ir3ZgJZNfuw7aS/wpkQnaZ3940w5W0bY263fDFcsu\n";
 
 /// A command of a user without settings of other tools.
 fn user(cluster: &Cluster, at: usize, words: &[&str]) -> Command {
-    let mut command = cluster.lab.client(at, words);
+    let mut command = cluster.client(at, words);
     command.env("DOCKER_CONFIG", cluster.path("settings")).stdin(Stdio::null());
     command
 }
@@ -46,7 +44,7 @@ fn config(cluster: &Cluster, archive: &str) -> Value {
 
 fn wait_says(cluster: &Cluster, machine: &str, words: &str) {
     let says = || cluster.cli(0, &["logs", machine]).stdout.contains(words).then_some(());
-    poll::until(&format!("{machine} says {words:?}"), PATIENCE, says);
+    poll::until(&format!("{machine} says {words:?}"), says);
 }
 
 /// The first two machines, created at once on two nodes, must get the same network.
@@ -122,7 +120,7 @@ fn an_image_of_a_registry_runs_wherever_it_is_wanted() {
     ask(cluster, 1, &["machine", "create", "two", "--image", app, "--node", "n2", "--wait"]).ok();
     wait_says(cluster, "two", "app: second");
     ask(cluster, 0, &["image", "prefetch", "secret"]).ok();
-    poll::until("both nodes have a copy", PATIENCE, || {
+    poll::until("both nodes have a copy", || {
         let image = cluster.get(0, "/v1/tenants/default/images/secret")?;
         (image["nodes"] == serde_json::json!(["n1", "n2"])).then_some(())
     });

@@ -4,6 +4,7 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
+use fabric::testing::scaled;
 use serde_json::{Value, json};
 use smartnode_tests::machines::{IDLE, IMAGE};
 use smartnode_tests::{Cluster, http, poll};
@@ -166,6 +167,8 @@ fn what_cannot_be_is_refused_by_name_and_with_a_next_step() {
 
 /// Number of idle connections: more than the port accepts.
 const IDLE_CONNECTIONS: usize = 1_200;
+/// The admin port closes a connection that sends no request for this long.
+const API_HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[test]
 #[ignore = "needs root and namespaces"]
@@ -181,6 +184,6 @@ fn idle_connections_take_the_port_from_nobody_for_long() {
     // Idle connections are closed, so that the port serves other clients again while these clients are still there.
     let words = ["-s", "-m", "5", "-o", "/dev/null", "-w", "%{http_code}", "http://127.0.0.1:7421/healthz"];
     let served = || (cluster.run_on(0, "curl", &words).stdout == "200").then_some(());
-    let ((), took) = poll::until("the port serves strangers again", Duration::from_secs(40), served);
+    let ((), took) = poll::within("the port serves strangers again", scaled(3 * API_HEAD_TIMEOUT), served);
     eprintln!("served after {took:?} beside {} idle connections", held.len());
 }

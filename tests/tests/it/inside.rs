@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
 use std::time::Duration;
 
+use fabric::testing::scaled;
 use smartnode_tests::machines::{IDLE, IMAGE};
 use smartnode_tests::{Cluster, poll};
 
@@ -20,8 +21,8 @@ const PARROT: &str = "socket(S, 2, 1, 0) && bind(S, pack('S n x12', 2, 80)) && l
 fn greeting(cluster: &Cluster, port: u16) -> Option<String> {
     let door = SocketAddr::new(cluster.lab.host(0).address, port);
     let listen = || -> std::io::Result<String> {
-        let mut stream = TcpStream::connect_timeout(&door, Duration::from_secs(1))?;
-        stream.set_read_timeout(Some(Duration::from_secs(6)))?;
+        let mut stream = TcpStream::connect_timeout(&door, scaled(Duration::from_secs(1)))?;
+        stream.set_read_timeout(Some(scaled(Duration::from_secs(6))))?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
         Ok(text)
@@ -38,7 +39,7 @@ fn a_machine_is_made_when_it_stays_up_and_offers_what_containers_do() {
     let head = ["machine", "create", "bad", "--image", IMAGE, "--wait", "--"];
     let bad = cluster.cli(0, &[&head[..], &["/bin/sh", "-c", "echo no luck; exit 3"]].concat());
     bad.expect(1, &["does not stay up", "no luck"]);
-    poll::until("its runs are remembered", Duration::from_secs(20), || {
+    poll::until("its runs are remembered", || {
         let machine = cluster.inspect(0, "bad")?;
         let first = &machine["status"]["past_runs"][0];
         (first["exit_code"] == 3 && first["last_lines"][0] == "no luck").then_some(())
@@ -47,7 +48,7 @@ fn a_machine_is_made_when_it_stays_up_and_offers_what_containers_do() {
     let flags = ["--user", "33", "--add-host", "db:10.0.0.5", "--health-cmd", "ls /dev/shm/up"];
     let good = cluster.create(0, "good", &flags, &format!("sleep 1; echo > /dev/shm/up; {IDLE}"));
     assert_eq!(good["status"]["health"], "healthy", "{good}");
-    let mut client = cluster.lab.client(0, &["machine", "exec", "good", "--", "/bin/cat", "/dev/stdin", "/etc/hosts"]);
+    let mut client = cluster.client(0, &["machine", "exec", "good", "--", "/bin/cat", "/dev/stdin", "/etc/hosts"]);
     let mut piped = client.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the CLI");
     piped.stdin.take().expect("a pipe").write_all(b"abc\n").expect("it reads");
     let output = piped.wait_with_output().expect("it ends");
@@ -60,10 +61,10 @@ fn a_machine_is_made_when_it_stays_up_and_offers_what_containers_do() {
     let head = ["machine", "create", "web", "--image", "perl", "--network", "lan:10.9.0.5", "--publish", "8080:80"];
     let rest = ["--user", "33", "--wait", "--", "/usr/bin/perl", "-e", GREETER, "80", "10", "9", "0", "5"];
     cluster.cli(0, &[&head[..], &rest].concat()).ok();
-    let (text, _) = poll::until("it answers", Duration::from_secs(20), || greeting(&cluster, 8080));
+    let (text, _) = poll::until("it answers", || greeting(&cluster, 8080));
     assert_eq!(text, "hello from 33\n");
     let head = ["machine", "create", "told", "--image", "perl", "--network", "none", "--publish", "8081:80/proxy"];
     cluster.cli(0, &[&head[..], &["--wait", "--", "/usr/bin/perl", "-e", PARROT]].concat()).ok();
-    let (text, _) = poll::until("it says whom it serves", Duration::from_secs(20), || greeting(&cluster, 8081));
+    let (text, _) = poll::until("it says whom it serves", || greeting(&cluster, 8081));
     assert!(text.starts_with("PROXY TCP4 10.77.0.254 "), "{text}");
 }

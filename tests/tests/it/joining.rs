@@ -1,8 +1,6 @@
 //! Forming a cluster, and errors of joins.
 #![expect(clippy::disallowed_methods, reason = "writes into data directories of nodes")]
 
-use std::time::Duration;
-
 use fabric::ids::Digest;
 use fabric::wire::HEADER_BYTES;
 use serde_json::Value;
@@ -30,7 +28,7 @@ fn three_nodes_join_and_tolerate_one() {
             let names = cluster.cli(at, &["tenant", "list", "-o", "name"]).ok().stdout;
             (names.lines().collect::<Vec<_>>() == ["default", "t0", "t1", "t2"]).then_some(())
         };
-        poll::until("all tenants are everywhere", Duration::from_secs(5), all);
+        poll::until("all tenants are everywhere", all);
     }
 }
 
@@ -49,7 +47,7 @@ fn five_nodes_join_at_once() {
         let count = |key: &str| status[key].as_array().map(Vec::len);
         ((count("voters"), count("standbys")) == (Some(3), Some(2))).then_some(())
     };
-    poll::until("three voters and two standbys", Duration::from_secs(30), ready);
+    poll::until("three voters and two standbys", ready);
 }
 
 fn expect(reply: &Reply, code: i32, words: &[&str]) {
@@ -82,7 +80,7 @@ fn wrong_tokens_admit_nobody() {
     let short = cluster.cli(0, &["token", "create", "--ttl", "1s", "-o", "json"]).ok().json();
     let expires_ms = short["expires_ms"].as_u64().unwrap();
     let now_ms = || std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
-    poll::until("the token expires", Duration::from_secs(5), || (now_ms() > expires_ms + 100).then_some(()));
+    poll::until("the token expires", || (now_ms() > expires_ms + 100).then_some(()));
     let expired = cluster.daemon_fails(1, &["join", &peer, "--token", short["token"].as_str().unwrap()]);
     expect(&expired, 4, &["time is over", "smartnode token create"]);
     expect_no_member(&mut cluster, 1);
@@ -137,7 +135,7 @@ fn a_join_that_cannot_work_says_why() {
     cluster.wait_ready(1);
     // A second daemon with the same directory, then one with the same port and a directory of its own.
     let data = cluster.lab.host(0).data_dir.clone();
-    let second = cluster.lab.client(0, &["start", "--data-dir"]).arg(&data).output().unwrap();
+    let second = cluster.client(0, &["start", "--data-dir"]).arg(&data).output().unwrap();
     let second = Reply {
         code: second.status.code().unwrap(),
         stdout: String::new(),
@@ -186,7 +184,7 @@ fn a_joiner_waits_for_a_peer_that_starts_later() {
     cluster.stop(0);
     cluster.join(1, &token);
     let is_alone = || cluster.log(1).contains("did not admit us").then_some(());
-    poll::until("nobody answers", Duration::from_secs(20), is_alone);
+    poll::until("nobody answers", is_alone);
     cluster.start(0);
     cluster.wait_ready(1);
     cluster.wait_members(2);

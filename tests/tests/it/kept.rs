@@ -1,16 +1,9 @@
 //! The last copy of a volume is never lost silently: not with a node that leaves or is removed, a volume that is
 //! deleted, or a failover.
 
-use std::time::Duration;
-
 use serde_json::Value;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::{Cluster, poll};
-
-/// Time-out for a machine to run again after the death of its node.
-const FAILOVER: Duration = Duration::from_secs(45);
-/// Time-out for the start of a node, and for its periodic checks.
-const SEEN: Duration = Duration::from_secs(60);
 
 /// Writes a word to a volume on a node, through a machine that is then deleted.
 fn write(cluster: &Cluster, node: &str, volume: &str, word: &str) {
@@ -39,7 +32,7 @@ fn kept(cluster: &Cluster, volume: &str, reason: &str) -> String {
         let is_it = |kept: &&Value| kept["volume"] == volume && kept["reason"] == reason;
         Some(kept["items"].as_array()?.iter().find(is_it)?["id"].as_str()?.to_owned())
     };
-    poll::until(&format!("what {volume} had is kept: {reason}"), SEEN, look).0
+    poll::until(&format!("what {volume} had is kept: {reason}"), look).0
 }
 
 #[test]
@@ -120,7 +113,7 @@ fn what_was_deleted_or_written_last_comes_back() {
     cluster.copied(0, "data", moment);
     cluster.exec(0, "db", &["/bin/sh", "-c", "echo last | dd of=/data/word conv=fsync 2>/dev/null"]).ok();
     cluster.kill_host(2);
-    cluster.wait_elsewhere(0, "db", 2, FAILOVER);
+    cluster.wait_elsewhere(0, "db", 2);
     assert_eq!(cluster.exec(0, "db", &["/bin/cat", "/data/word"]).ok().stdout, "new\n");
     cluster.start(2);
     cluster.wait_ready(2);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use fabric::testing::deadline;
 use serde_json::Value;
 use smartnode_tests::machines::{COUNT, IDLE, owner};
 use smartnode_tests::{Cluster, http, poll};
@@ -22,14 +23,15 @@ fn the_leader_dies_and_writes_go_on() {
     let leader = cluster.leader(0);
     let other = cluster.other_than(&[leader]);
     cluster.kill_daemon(leader);
-    let written = || (cluster.cli(other, &["tenant", "create", "later", "--timeout", "10s"]).code == 0).then_some(());
-    let ((), took) = poll::until("a write is acknowledged", Duration::from_secs(20), written);
+    let written =
+        || (cluster.cli_stale(other, &["tenant", "create", "later", "--timeout", "10s"]).code == 0).then_some(());
+    let ((), took) = poll::until("a write is acknowledged", written);
     eprintln!("the next write after {took:?}");
     cluster.start(leader);
     cluster.wait_ready(leader);
     cluster.wait_members(3);
     let there = || cluster.cli(leader, &["tenant", "inspect", "later"]).code == 0;
-    poll::until("the old leader has it", Duration::from_secs(10), || there().then_some(()));
+    poll::until("the old leader has it", || there().then_some(()));
     cluster.cli(leader, &["status", "--wait-tolerance", "1"]).ok();
 }
 
@@ -41,6 +43,7 @@ fn a_majority_dies_and_returns_and_all_restart_together() {
     let made = cluster.create(0, "m", &[], IDLE);
     let home = owner(&made).unwrap();
     let others: Vec<usize> = (0..3).filter(|at| *at != home).collect();
+    cluster.use_stale_reads();
     others.iter().for_each(|at| cluster.kill_daemon(*at));
     // Reads still work. Writes are refused with the reason.
     assert_eq!(cluster.inspect(home, "m").unwrap()["id"], made["id"]);
@@ -49,7 +52,7 @@ fn a_majority_dies_and_returns_and_all_restart_together() {
     others.iter().for_each(|at| cluster.start(*at));
     others.iter().for_each(|at| cluster.wait_ready(*at));
     let written = || cluster.cli(home, &["tenant", "create", "found"]).code;
-    poll::until("writes are back", Duration::from_secs(30), || matches!(written(), 0 | 5).then_some(()));
+    poll::until("writes are back", || matches!(written(), 0 | 5).then_some(()));
 
     (0..3).for_each(|at| cluster.kill_daemon(at));
     (0..3).for_each(|at| cluster.start(at));
@@ -102,7 +105,7 @@ fn no_acknowledged_write_is_lost_with_its_leader() {
             let machine = http::ask(&socket, "GET", "/v1/tenants/default/machines/m?consistency=linearizable", &[], "");
             (machine.status == 200).then(|| machine.json())
         };
-        let (machine, _) = poll::until("a linearizable read", Duration::from_secs(30), read);
+        let (machine, _) = poll::until("a linearizable read", read);
         let seen: u64 = machine["spec"]["labels"]["n"].as_str().unwrap().parse().unwrap();
         assert!(seen >= acknowledged, "label {acknowledged} was acknowledged, {seen} is read");
         assert_eq!(writer.join().unwrap(), WRITES);
@@ -111,7 +114,7 @@ fn no_acknowledged_write_is_lost_with_its_leader() {
     cluster.wait_ready(leader);
     let seen = |at: usize| Some(cluster.inspect(at, "m")?["spec"]["labels"]["n"].as_str()?.parse() == Ok(WRITES));
     for at in 0..3 {
-        poll::until("the last label is there", Duration::from_secs(20), || seen(at).filter(|is| *is));
+        poll::until("the last label is there", || seen(at).filter(|is| *is));
     }
     // Each write was applied once. Revisions are log positions, so there are at least as many as writes.
     let after = cluster.inspect(other, "m").unwrap()["revision"].as_u64().unwrap();
@@ -129,7 +132,7 @@ fn make_tenants(socket: &std::path::Path, progress: &mpsc::Sender<u64>) {
             assert!(asked.status < 300 || asked.status >= 429, "{asked:?}");
             (asked.status < 300).then_some(())
         };
-        poll::until(&format!("tenant {at} is made"), Duration::from_secs(60), written);
+        poll::until(&format!("tenant {at} is made"), written);
         let _ = progress.send(at);
     }
 }
@@ -158,15 +161,14 @@ fn no_acknowledged_write_is_lost_when_all_are_killed_at_once() {
                     let there = tenants(&cluster, at);
                     (1..=acknowledged).find(|number| !there.contains(number))
                 };
-                let limit = Duration::from_secs(30);
-                poll::until_or(limit, || missing().is_none().then_some(()), || format!("n{}: {:?}", at + 1, missing()));
+                poll::until_or(|| missing().is_none().then_some(()), || format!("n{}: {:?}", at + 1, missing()));
             }
         }
         writer.join().unwrap();
     });
     let all: BTreeSet<u64> = (1..=WRITES).collect();
     for at in 0..3 {
-        poll::until("all thousand are there", Duration::from_secs(20), || (tenants(&cluster, at) == all).then_some(()));
+        poll::until("all thousand are there", || (tenants(&cluster, at) == all).then_some(()));
     }
     cluster.wait_tolerance(0);
 }
@@ -222,7 +224,7 @@ fn kill_once(cluster: &mut Cluster, victim: Victim, phase: &str, from: usize) ->
     cluster.wait_ready(target);
     cluster.wait_members(3);
     let settled = |machine: &Value| machine["placement"]["moving_to"].is_null();
-    cluster.wait_machine(witness, "m", "is settled", Duration::from_secs(60), settled);
+    cluster.wait_machine(witness, "m", "is settled", settled);
     let on = cluster.expect_running_once(witness, "m");
     eprintln!("killed in phase {seen}: it ended on n{}, from n{} towards n{}", on + 1, from + 1, to + 1);
     assert!(on == from || on == to, "n{} is neither end", on + 1);
@@ -247,7 +249,7 @@ fn kill_at(cluster: &mut Cluster, phase: &str, witness: usize, target: usize, to
         (over || at(&now) >= at(phase)).then_some(now)
     };
     let words = || format!("the move reaches {phase}");
-    let (seen, _) = poll::until_every(Duration::from_millis(1), Duration::from_secs(30), reached, words);
+    let (seen, _) = poll::until_every(Duration::from_millis(1), deadline(), reached, words);
     cluster.kill_daemon(target);
     seen
 }

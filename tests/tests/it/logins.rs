@@ -3,7 +3,6 @@
 
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -13,7 +12,6 @@ use smartnode_tests::web::{Asked, Web};
 use smartnode_tests::{Cluster, Reply, poll, smartnode};
 
 const HOST: &str = "wiki.example.org";
-const SOON: Duration = Duration::from_secs(60);
 /// A server that answers with the head of its request.
 const ECHO: &str = r#"socket(S,2,1,0); bind(S, pack("S n x12",2,80)); listen(S,9);
     while (accept(C,S)) { $h = ""; while (<C>) { last if /^\r/; $h .= $_ } print C "HTTP/1.0 200 OK\r\n\r\n$h"; close C }"#;
@@ -106,7 +104,7 @@ fn a_domain_behind_a_login_lets_members_in_and_tells_programs_who_they_are() {
         );
         cluster.run_on(0, "curl", &[&words(&head)[..], more].concat()).stdout
     };
-    poll::until("the door is open", SOON, || {
+    poll::until("the door is open", || {
         ask("/", &["-H", "X-Forwarded-User: root"]).starts_with("HTTP/1.1 401").then_some(())
     });
     assert!(ask("/a?b", &["-H", "Accept: text/html", "-L"]).contains("action='/.smartnode/login?back=%2Fa%3Fb'"));
@@ -123,7 +121,7 @@ fn a_domain_behind_a_login_lets_members_in_and_tells_programs_who_they_are() {
         "{seen}"
     );
     cluster.cli(0, &words("member remove ben --yes")).ok();
-    poll::until("a removed member is out", SOON, || ask("/", &[]).starts_with("HTTP/1.1 401").then_some(()));
+    poll::until("a removed member is out", || ask("/", &[]).starts_with("HTTP/1.1 401").then_some(()));
 
     let next = with_provider(&cluster, &["cn=devs", "Büro"]);
     let begun = ask("/.smartnode/login?back=/b", &[]);
@@ -141,5 +139,5 @@ fn a_domain_behind_a_login_lets_members_in_and_tells_programs_who_they_are() {
     ask("/.smartnode/logout", &[]);
     assert!(ask("/", &[]).starts_with("HTTP/1.1 401"));
     cluster.cli(0, &["door", "update", HOST, "--login", "none"]).ok();
-    poll::until("everybody gets through", SOON, || ask("/", &[]).contains(" 200 ").then_some(()));
+    poll::until("everybody gets through", || ask("/", &[]).contains(" 200 ").then_some(()));
 }

@@ -81,7 +81,7 @@ fn a_voter_without_its_ledger_does_not_begin_anew() {
     }
     cluster.wait_tolerance(victim);
     let kept = || cluster.cli(victim, &["tenant", "list", "-o", "name"]).stdout.contains("kept").then_some(());
-    poll::until("it has what it had", Duration::from_secs(20), kept);
+    poll::until("it has what it had", kept);
 }
 
 #[test]
@@ -157,9 +157,7 @@ fn a_machine_that_does_not_start_stays_with_its_disk_and_a_move_takes_both_elsew
     cluster.pack(0);
     let made = cluster.create(0, "m", &[], &format!("echo once >> /kept; {IDLE}"));
     let (home, third) = (owner(&made).unwrap(), cluster.other_than(&[owner(&made).unwrap()]));
-    poll::until("it has written", Duration::from_secs(10), || {
-        (cluster.exec(0, "m", &["/bin/cat", "/kept"]).stdout == "once\n").then_some(())
-    });
+    poll::until("it has written", || (cluster.exec(0, "m", &["/bin/cat", "/kept"]).stdout == "once\n").then_some(()));
     cluster.cli(0, &["machine", "stop", "m", "--wait"]).ok();
     // On this node its image can no longer be mounted.
     let lower = data(&cluster, home).join("machines").join(made["id"].as_str().unwrap()).join("lower");
@@ -170,14 +168,14 @@ fn a_machine_that_does_not_start_stays_with_its_disk_and_a_move_takes_both_elsew
         let reason = machine["waiting"].as_str().or(machine["status"]["reason"].as_str()).unwrap_or_default();
         owner(machine) == Some(home) && reason.contains("image")
     };
-    cluster.wait_machine(third, "m", "says what is wrong", Duration::from_secs(20), told);
+    cluster.wait_machine(third, "m", "says what is wrong", told);
     poll::stays("it is not placed anew", Duration::from_secs(5), || {
         cluster.inspect(third, "m").is_some_and(|machine| owner(&machine) == Some(home))
     });
     let to = format!("n{}", third + 1);
     cluster.cli(0, &["machine", "move", "m", "--to", &to, "--wait"]).ok();
-    cluster.wait_on(0, "m", third, Duration::from_secs(20));
-    poll::until("it goes on with its disk", Duration::from_secs(10), || {
+    cluster.wait_on(0, "m", third);
+    poll::until("it goes on with its disk", || {
         (cluster.exec(0, "m", &["/bin/cat", "/kept"]).stdout == "once\nonce\n").then_some(())
     });
 }
@@ -197,8 +195,8 @@ fn a_machine_that_does_not_start_elsewhere_comes_back_and_its_move_says_why() {
     assert!(!removed.stdout.is_empty(), "{removed:?}");
     let moved = cluster.cli(0, &["machine", "move", "m", "--to", &format!("n{}", to + 1), "--wait"]);
     moved.expect(5, &["did not start at the new place", "sh"]);
-    cluster.wait_on(0, "m", home, Duration::from_secs(20));
-    poll::until("it goes on with its volume", Duration::from_secs(10), || {
+    cluster.wait_on(0, "m", home);
+    poll::until("it goes on with its volume", || {
         (cluster.exec(0, "m", &["/bin/cat", "/data/kept"]).stdout == "once\nonce\n").then_some(())
     });
 }
@@ -212,7 +210,7 @@ fn a_disk_whose_record_has_rotted_is_kept_and_not_used() {
     let home = owner(&made).unwrap();
     let machine = data(&cluster, home).join("machines").join(made["id"].as_str().unwrap());
     let kept = || fs::read_to_string(machine.join("upper/kept")).unwrap_or_default();
-    poll::until("it has written", Duration::from_secs(10), || (kept() == "once\n").then_some(()));
+    poll::until("it has written", || (kept() == "once\n").then_some(()));
     cluster.kill_host(home);
     let good = rot(&machine.join("launch"));
     cluster.start(home);
@@ -221,7 +219,7 @@ fn a_disk_whose_record_has_rotted_is_kept_and_not_used() {
         let reason = machine["status"]["reason"].as_str().unwrap_or_default();
         machine["status"]["state"] == "failed" && reason.contains("launch record") && reason.contains("machine move")
     };
-    cluster.wait_machine(home, "m", "says what is wrong", Duration::from_secs(20), told);
+    cluster.wait_machine(home, "m", "says what is wrong", told);
     poll::stays("it is not started", Duration::from_secs(5), || cluster.inspect(home, "m").is_some_and(|m| told(&m)));
     let events = cluster.cli(home, &["events"]).ok().stdout;
     assert!(events.contains("machine-damaged"), "{events}");
@@ -231,15 +229,15 @@ fn a_disk_whose_record_has_rotted_is_kept_and_not_used() {
     fs::write(machine.join("launch"), good).unwrap();
     cluster.start(home);
     cluster.wait_ready(home);
-    cluster.wait_on(home, "m", home, Duration::from_secs(20));
-    poll::until("it has written again", Duration::from_secs(10), || (kept() == "once\nonce\n").then_some(()));
+    cluster.wait_on(home, "m", home);
+    poll::until("it has written again", || (kept() == "once\nonce\n").then_some(()));
     // Without the record it continues on another node, with its disk.
     cluster.kill_host(home);
     rot(&machine.join("launch"));
     cluster.start(home);
     cluster.wait_ready(home);
-    cluster.wait_machine(home, "m", "says what is wrong", Duration::from_secs(20), told);
+    cluster.wait_machine(home, "m", "says what is wrong", told);
     cluster.cli(home, &["machine", "move", "m", "--wait"]).ok();
-    cluster.wait_on(home, "m", 1 - home, Duration::from_secs(20));
+    cluster.wait_on(home, "m", 1 - home);
     assert_eq!(cluster.exec(home, "m", &["/bin/cat", "/kept"]).ok().stdout, "once\nonce\nonce\n");
 }

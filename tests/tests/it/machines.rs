@@ -1,16 +1,17 @@
 //! The life of a machine through the command line, on every node.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
+use fabric::testing::scaled;
 use smartnode_tests::guests::{BOOT, tiny};
 use smartnode_tests::machines::{BEAT, COUNT, IDLE, IMAGE, is_running, owner, pid};
+use smartnode_tests::shared::SharedCluster;
 use smartnode_tests::{Cluster, http, poll};
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_machine_lives_and_dies() {
-    let cluster = Cluster::of(3, "life");
+    let cluster = SharedCluster::attach();
     cluster.pack(0);
     let script = "echo hello from $NAME; echo trouble >&2; while :; do sleep 1; done";
     let made = cluster.create(1, "web", &["--label", "tier=front", "--env", "NAME=web"], script);
@@ -29,11 +30,11 @@ fn a_virtual_machine_lives_and_dies() {
 /// The machine `web` has logged a greeting, and keeps a file at this path.
 fn lives_and_dies(cluster: &Cluster, made: &serde_json::Value, image: &str, (greeting, kept): (&str, &str)) {
     assert_eq!(made["status"]["state"], "running", "{made}");
-    poll::until("it has greeted", BOOT, || cluster.cli(0, &["machine", "logs", "web"]).stdout.find(greeting));
+    poll::within("it has greeted", scaled(BOOT), || cluster.cli(0, &["machine", "logs", "web"]).stdout.find(greeting));
     cluster.in_guest(0, "web", "true");
     // All nodes show it alike, by name and by label.
     for at in 0..3 {
-        let (seen, _) = cluster.wait_machine(at, "web", "runs", Duration::from_secs(5), is_running);
+        let (seen, _) = cluster.wait_machine(at, "web", "runs", is_running);
         assert_eq!(seen["id"], made["id"]);
         let words = ["machine", "list", "--label", "tier=front", "--state", "running", "-o", "name"];
         assert_eq!(cluster.cli(at, &words).ok().stdout, "web\n");
@@ -47,7 +48,7 @@ fn lives_and_dies(cluster: &Cluster, made: &serde_json::Value, image: &str, (gre
     let home = owner(made).unwrap();
     let before = pid(made).unwrap();
     cluster.cli(2, &["machine", "restart", "web", "--wait"]).ok();
-    let (again, _) = cluster.wait_on(0, "web", home, Duration::from_secs(10));
+    let (again, _) = cluster.wait_on(0, "web", home);
     assert_ne!(pid(&again), Some(before));
     cluster.in_guest(0, "web", &format!("echo kept > {kept}"));
     cluster.cli(0, &["machine", "stop", "web", "--wait"]).ok();
@@ -63,10 +64,8 @@ fn lives_and_dies(cluster: &Cluster, made: &serde_json::Value, image: &str, (gre
     cluster.cli(1, &["machine", "delete", "web", "--yes", "--wait"]).ok();
     let is_gone = |at| cluster.cli(at, &["machine", "inspect", "web"]).code == 3;
     assert!(is_gone(1));
-    poll::until("another node has heard of it", Duration::from_secs(10), || is_gone(2).then_some(()));
-    poll::until("nothing of it is left", Duration::from_secs(10), || {
-        cluster.copies(made["id"].as_str()?).is_empty().then_some(())
-    });
+    poll::until("another node has heard of it", || is_gone(2).then_some(()));
+    poll::until("nothing of it is left", || cluster.copies(made["id"].as_str()?).is_empty().then_some(()));
     cluster.cli(0, &["image", "delete", image, "--yes"]).ok();
 }
 
@@ -104,7 +103,7 @@ fn refusals_name_the_value_and_the_next_step() {
     let huge = create(&["huge", "--image", IMAGE, "--memory", "900GiB"]);
     let words = if huge.code == 0 {
         let waits = |machine: &serde_json::Value| machine["waiting"].is_string();
-        let (machine, _) = cluster.wait_machine(0, "huge", "says what it waits for", Duration::from_secs(10), waits);
+        let (machine, _) = cluster.wait_machine(0, "huge", "says what it waits for", waits);
         machine["waiting"].as_str().unwrap().to_owned()
     } else {
         huge.stderr
@@ -116,13 +115,13 @@ fn refusals_name_the_value_and_the_next_step() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn labels_change_only_at_the_revision_that_was_seen() {
-    let cluster = Cluster::of(1, "etag");
+    let cluster = SharedCluster::attach();
     cluster.pack(0);
-    cluster.create(0, "one", &[], IDLE);
+    cluster.create(0, "one", &["--node", "n1"], IDLE);
     // From then on only its users change it.
-    cluster.wait_on(0, "one", 0, Duration::from_secs(5));
+    cluster.wait_on(0, "one", 0);
     let socket = cluster.lab.host(0).admin_socket();
-    let path = "/v1/tenants/default/machines/one";
+    let path = &format!("/v1/tenants/{}/machines/one", cluster.tenant());
     let seen = http::ask(&socket, "GET", path, &[], "");
     assert_eq!(seen.status, 200, "{seen:?}");
     let revision = seen.json()["revision"].as_u64().unwrap();
@@ -146,13 +145,10 @@ fn call_off(cluster: &Cluster, name: &str, to: &str, (asked, other): (usize, usi
     let limited = ["machine", "move", name, "--to", to, "--max-outage", "51ms", "-o", "json"];
     let begun = cluster.cli(asked, &limited).ok().json();
     let path = format!("/v1/operations/{}", begun["id"].as_str().expect("an operation has an id"));
-    let limit = Duration::from_secs(20);
-    poll::until("any node tells that the move syncs", limit, || {
-        (cluster.get(other, &path)?["phase"] == "sync").then_some(())
-    });
+    poll::until("any node tells that the move syncs", || (cluster.get(other, &path)?["phase"] == "sync").then_some(()));
     cluster.cli(other, &["machine", "move", name, "--cancel"]).ok();
     let ended = || cluster.get(other, &path).filter(|operation| operation["state"] != "running");
-    let (ended, _) = poll::until("the move ends", limit, ended);
+    let (ended, _) = poll::until("the move ends", ended);
     assert_eq!(ended["state"], "cancelled", "{ended}");
     let after = cluster.inspect(asked, name).unwrap();
     assert_eq!((pid(&after), owner(&after)), (pid(&before), owner(&before)), "it has run on where it was");
@@ -188,13 +184,13 @@ fn a_moved_machine_goes_on_and_its_disk_crosses_the_link() {
     assert!(bytes > 8 << 20, "only {bytes} bytes left the source");
     // The disk was sent once, and possibly the image.
     assert!(bytes < 16 << 20, "{bytes} bytes left the source for a disk of 8 MiB");
-    let (moved, _) = cluster.wait_on(third, "count", to, Duration::from_secs(5));
+    let (moved, _) = cluster.wait_on(third, "count", to);
     assert_eq!(moved["placement"]["fresh"], false, "{moved}");
     let measured = |machine: &serde_json::Value| machine["moves"][0]["outage_ms"].is_u64();
-    cluster.wait_machine(third, "count", "knows its outage", Duration::from_secs(5), measured);
+    cluster.wait_machine(third, "count", "knows its outage", measured);
     cluster.expect_count_past(third, "count", last + 10);
     assert_eq!(cluster.expect_running_once(third, "count"), to);
-    poll::until("the source has cleaned up", Duration::from_secs(20), || {
+    poll::until("the source has cleaned up", || {
         (!cluster.lab.host(from).data_dir.join("machines").join(&id).exists()).then_some(())
     });
     // Moves it back.
@@ -217,7 +213,7 @@ fn move_once(cluster: &Cluster, at: usize, key: &str, to: &str) -> (String, Stri
         let state = seen["state"].as_str()?.to_owned();
         (state != "running").then_some(state)
     };
-    let (state, _) = poll::until("the operation ends", Duration::from_secs(60), state);
+    let (state, _) = poll::until("the operation ends", state);
     (id, state)
 }
 
@@ -272,7 +268,7 @@ fn a_move_whose_asked_daemon_dies_is_followed_elsewhere() {
     cluster.cli(third, &["machine", "move", "count", "--to", &there, "--idempotency-key", "k"]).ok();
     let moving =
         |machine: &serde_json::Value| machine["placement"]["moving_to"].is_string() || owner(machine) == Some(to);
-    cluster.wait_machine(from, "count", "is being moved", Duration::from_secs(20), moving);
+    cluster.wait_machine(from, "count", "is being moved", moving);
     cluster.kill_daemon(third);
     for at in [from, to] {
         assert_eq!(move_once(&cluster, at, "k", &there).1, "done");
@@ -306,7 +302,7 @@ fn a_drained_node_is_empty_until_it_is_uncordoned() {
     others("undrain");
     let moves = |operation: &serde_json::Value| operation["moves"].as_array().map_or(0, Vec::len);
     assert_eq!(moves(&cluster.cli(1, &["node", "drain", &name, "--dry-run", "-o", "json"]).ok().json()), 3);
-    let done = cluster.cli(1, &["node", "drain", &name, "--wait", "--timeout", "60s", "-o", "json"]).ok().json();
+    let done = cluster.cli(1, &["node", "drain", &name, "--wait", "-o", "json"]).ok().json();
     assert!(moves(&done) == 3 && done["moves"][2]["outage_ms"].is_u64(), "{done}");
     for name in ["a", "b", "c"] {
         assert_ne!(cluster.expect_running_once(1, name), drained);
@@ -318,12 +314,12 @@ fn a_drained_node_is_empty_until_it_is_uncordoned() {
     let says = || format!("{}{:?}", there.stderr, cluster.inspect(0, "d"));
     if there.code == 0 {
         let waits = |machine: &serde_json::Value| machine["waiting"].is_string();
-        cluster.wait_machine(0, "d", "waits for the cordon to end", Duration::from_secs(10), waits);
+        cluster.wait_machine(0, "d", "waits for the cordon to end", waits);
     }
     assert!(says().contains("cordon") || says().contains("drain"), "{}", says());
     cluster.cli(2, &["node", "uncordon", &name]).ok();
     if there.code == 0 {
-        cluster.wait_on(0, "d", drained, Duration::from_secs(20));
+        cluster.wait_on(0, "d", drained);
     }
     // The machines are on two nodes now, until the nodes are balanced. After that there is nothing left to move.
     let balance = || moves(&cluster.cli(1, &["node", "balance", "--wait", "-o", "json"]).ok().json());
@@ -335,7 +331,7 @@ fn a_drained_node_is_empty_until_it_is_uncordoned() {
     cluster.cli(0, &["machine", "move", "a", "--to", &there, "--wait"]).ok();
     cluster.cli(2, &["node", "balance", "--auto", "1s"]).ok();
     assert!(cluster.cli(2, &["status"]).ok().stdout.contains("balancing automatic"));
-    poll::until("the nodes are even", Duration::from_secs(60), || (owners().len() == 3).then_some(()));
+    poll::until("the nodes are even", || (owners().len() == 3).then_some(()));
     let events = cluster.cli(1, &["events"]).ok().stdout;
     assert!(events.contains("the nodes are evened out by moving"), "{events}");
 }

@@ -42,6 +42,7 @@ mod partitions;
 mod people;
 mod places;
 mod power;
+mod profiles;
 mod proofs;
 mod recovery;
 mod reference;

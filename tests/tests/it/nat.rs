@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use smartnode_tests::reaching::{PATIENCE, becomes};
+use smartnode_tests::reaching::becomes;
 use smartnode_tests::routers::Nat;
 use smartnode_tests::{Cluster, poll};
 
@@ -13,11 +13,7 @@ fn wait_told(cluster: &Cluster, field: &str, expected: &Value) {
         let status = cluster.get(0, "/v1/status").unwrap_or_default();
         status["behind_nat"].as_array().into_iter().flatten().map(|node| node[field].clone()).collect::<Value>()
     };
-    poll::until_or(
-        PATIENCE,
-        || (told() == *expected).then_some(()),
-        || format!("{field} is {}, not {expected}", told()),
-    );
+    poll::until_or(|| (told() == *expected).then_some(()), || format!("{field} is {}, not {expected}", told()));
 }
 
 #[test]
@@ -45,7 +41,7 @@ fn a_host_at_home_and_one_behind_two_routers_work_like_any_other() {
     cluster.serve("three", "machine create --network lan");
     for (node, script) in [("n2", "echo kept > /note"), ("n3", "read word < /note; [ $word = kept ]")] {
         if cluster.inspect(0, "three").is_some_and(|machine| machine["placement"]["node"] != node) {
-            cluster.say(&format!("machine move three --to {node} --wait --timeout 90s"));
+            cluster.say(&format!("machine move three --to {node} --wait"));
         }
         cluster.exec(0, "three", &["/bin/sh", "-c", script]).ok();
     }

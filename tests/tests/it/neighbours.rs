@@ -4,6 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
+use fabric::testing::scaled;
 use serde_json::Value;
 use smartnode_tests::hosts::SmallDisk;
 use smartnode_tests::http::{self, Answer};
@@ -11,23 +12,22 @@ use smartnode_tests::machines::{IDLE, owner};
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, poll};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The CPU weight must recover within this time after the borrower is deleted.
+const WEIGHT_RECOVERY: Duration = Duration::from_secs(30);
 
 fn wait_reason(tenant: &Tenant<'_>, machine: &str, reason: &str) {
     let has = || tenant.status(machine)["reason"].as_str().is_some_and(|told| told.contains(reason)).then_some(());
-    poll::until_or(PATIENCE, has, || format!("{machine} does not say {reason:?}: {}", tenant.status(machine)));
+    poll::until_or(has, || format!("{machine} does not say {reason:?}: {}", tenant.status(machine)));
 }
 
 fn wait_told(tenant: &Tenant<'_>, kind: &str) {
-    poll::until(kind, PATIENCE, || tenant.cli("events").ok().stdout.contains(kind).then_some(()));
+    poll::until(kind, || tenant.cli("events").ok().stdout.contains(kind).then_some(()));
 }
 
 /// Starts the machine `db` with a script that prints a line when it has taken what it needs. Returns its process id.
 fn settle(tenant: &Tenant<'_>, flags: &str, script: &str) -> Value {
     tenant.start("db", &format!("{flags} --wait"), script).ok();
-    poll::until("db has what it needs", PATIENCE, || {
-        tenant.cli("machine logs db").ok().stdout.contains('\n').then_some(())
-    });
+    poll::until("db has what it needs", || tenant.cli("machine logs db").ok().stdout.contains('\n').then_some(()));
     tenant.status("db")["pid"].take()
 }
 
@@ -51,10 +51,10 @@ fn who_fills_a_disk_is_stopped_and_not_who_has_the_largest() {
     wait_reason(&a, "large", "may have 8 MiB (machine_disk_bytes)");
     wait_told(&a, "machine-over-limit");
     cluster.cli(0, &words("tenant update a --limit machine-disk=64MiB")).ok();
-    poll::until("it runs again", PATIENCE, || (a.status("large")["state"] == "running").then_some(()));
+    poll::until("it runs again", || (a.status("large")["state"] == "running").then_some(()));
 
     let mut number = 0;
-    poll::until("one of its small machines is stopped", PATIENCE, || {
+    poll::until("one of its small machines is stopped", || {
         number += 1;
         a.start(&format!("m{number}"), "--wait --timeout 2s", &writes(8));
         a.cli("events").ok().stdout.contains("machine-disk-full").then_some(())
@@ -96,7 +96,7 @@ fn who_borrows_memory_meets_its_own_cap_before_that_of_all() {
     settle(&b, "--memory 320MiB", &holds(300));
     a.start("small", "--memory 8MiB --wait", IDLE).ok();
     let cap = || of_group(&cluster, 0, "memory", ["tenant-a/memory.limit_in_bytes", "tenant-a/memory.max"]);
-    poll::until("what b uses is not lent", PATIENCE, || (cap() == Some(320 << 20)).then_some(()));
+    poll::until("what b uses is not lent", || (cap() == Some(320 << 20)).then_some(()));
     a.start("large", "--memory 8MiB --restart never", &holds(325)).ok();
     wait_told(&a, "out of memory: killed at the most that its node can lend");
     b.cli("machine delete db --yes --wait").ok();
@@ -117,11 +117,11 @@ fn who_borrows_cpu_time_does_not_get_the_weight_of_others_guarantees() {
     cluster.create(0, "busy", &[], &spin);
     b.start("db", "--cpu 0.4 --wait", IDLE).ok();
     a.start("hog", "--cpu 0.01 --wait", "while :; do :; done").ok();
-    poll::until("all weigh a tenth of a service", PATIENCE, || weighs([102, 10]));
+    poll::until("all weigh a tenth of a service", || weighs([102, 10]));
     // No core is idle, and no tenant gets more than its guarantee.
     cluster.exec(0, "busy", &["/bin/sh", "-c", ": > /go"]).ok();
     a.cli("machine delete hog --yes --wait").ok();
-    poll::until("all weigh as much as a service again", PATIENCE / 2, || weighs([1_024, 100]));
+    poll::within("all weigh as much as a service again", scaled(WEIGHT_RECOVERY), || weighs([1_024, 100]));
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn who_takes_all_memory_loses_it() {
     let (a, b) = (Tenant::create(&cluster, "a", ""), Tenant::create(&cluster, "b", ""));
     let db = settle(&b, "--memory 320MiB", &holds(300));
     let score = || fs::read_to_string(format!("/proc/{db}/oom_score_adj")).ok()?.trim().parse::<u32>().ok();
-    poll::until("its guarantee protects it", PATIENCE, || score().filter(|score| *score < 300));
+    poll::until("its guarantee protects it", || score().filter(|score| *score < 300));
     for number in 0..10 {
         a.start(&format!("m{number}"), "--memory 8MiB --cpu 0.01 --restart never", &holds(80)).ok();
     }
@@ -145,7 +145,7 @@ fn allow_processes(cluster: &Cluster, at: usize, count: u64) {
     let daemon = cluster.lab.daemon_pid(at).expect("a daemon").to_string();
     cluster.run_on(at, "prlimit", &["--pid", &daemon, &format!("--nproc={count}:")]).ok();
     let cap = || of_group(cluster, at, "pids", ["pids.max"; 2]);
-    poll::until("the cap follows", PATIENCE, || cap().filter(|cap| *cap == count / 4 * 3));
+    poll::until("the cap follows", || cap().filter(|cap| *cap == count / 4 * 3));
 }
 
 #[test]
@@ -180,13 +180,13 @@ fn a_drain_outlasts_a_moment_in_which_nothing_can_start_at_its_destination() {
     let drained = std::thread::scope(|scope| {
         let drain = scope.spawn(|| cluster.say("node drain n2 --wait -o json"));
         let has_failed = || cluster.get(0, "/v1/operations")?.to_string().contains("did not start").then_some(());
-        poll::until("the first try fails", PATIENCE, has_failed);
+        poll::until("the first try fails", has_failed);
         allow_processes(&cluster, 0, 200);
         drain.join().expect("the drain succeeds").json()
     });
     let moves = drained["moves"].as_array().expect("its moves");
     assert!(moves.len() == 1 && moves[0]["reason"].is_null(), "{drained}");
-    cluster.wait_on(0, "web", 0, PATIENCE);
+    cluster.wait_on(0, "web", 0);
 }
 
 fn ask(cluster: &Cluster, tenant: &Tenant<'_>, method: &str, path: &str) -> Answer {
@@ -293,9 +293,7 @@ fn the_audit_has_it_all(cluster: &Cluster, a: &Tenant<'_>) {
     verified(&audit.replace("exec-in", "copy-files")).expect(1, &["was changed"]);
     assert_eq!(a.cli("audit export").code, 4);
     let kept = cluster.lab.host(0).data_dir.join("audit/newer.jsonl");
-    poll::until("the node keeps it", PATIENCE, || {
-        fs::read_to_string(&kept).ok().filter(|kept| kept.starts_with(&audit))
-    });
+    poll::until("the node keeps it", || fs::read_to_string(&kept).ok().filter(|kept| kept.starts_with(&audit)));
 }
 
 #[test]

@@ -4,14 +4,15 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use fabric::testing::scaled;
 use serde_json::Value;
 use smartnode_lab::outside::REQUEST;
-use smartnode_tests::machines::{IDLE, is_running, owner};
-use smartnode_tests::{Cluster, poll, smartnode};
+use smartnode_tests::machines::{HTTP_SERVER, IDLE, is_running, owner};
+use smartnode_tests::shared::SharedCluster;
+use smartnode_tests::{Cluster, poll};
 
 /// An image with network tools.
 const TOOLS: &str = "tools";
-const PATIENCE: Duration = Duration::from_secs(30);
 
 fn pack(cluster: &Cluster) {
     let programs = ["/bin/sh", "/bin/sleep", "/bin/cat", "/bin/kill", "/usr/bin/ping"];
@@ -28,7 +29,7 @@ fn make_with(cluster: &Cluster, name: &str, on: usize, networks: &[&str], flags:
     let mut words = vec!["machine", "create", name, "--image", TOOLS, "--node", &node];
     networks.iter().for_each(|network| words.extend(["--network", network]));
     words.extend(flags);
-    words.extend(["--wait", "--timeout", "60s", "-o", "json", "--", "/bin/sh", "-c", IDLE]);
+    words.extend(["--wait", "-o", "json", "--", "/bin/sh", "-c", IDLE]);
     cluster.cli(0, &words).ok().json()
 }
 
@@ -43,11 +44,11 @@ fn hears(cluster: &Cluster, from: &str, to: &str) -> bool {
 }
 
 fn wait_hears(cluster: &Cluster, from: &str, to: &str, what: &str) {
-    poll::until(what, PATIENCE, || hears(cluster, from, to).then_some(()));
+    poll::until(what, || hears(cluster, from, to).then_some(()));
 }
 
 fn wait_silence(cluster: &Cluster, from: &str, to: &str, what: &str) {
-    poll::until(what, PATIENCE, || (!hears(cluster, from, to)).then_some(()));
+    poll::until(what, || (!hears(cluster, from, to)).then_some(()));
 }
 
 #[test]
@@ -76,7 +77,7 @@ fn machines_of_a_network_reach_each_other_wherever_they_are() {
 
     // A program that has ended is restarted, and its machine keeps its addresses.
     cluster.exec(0, "two", &["/bin/sh", "-c", "kill -9 -1"]);
-    cluster.wait_machine(0, "two", "runs again", PATIENCE, |seen| seen["status"]["restarts"] == 1 && is_running(seen));
+    cluster.wait_machine(0, "two", "runs again", |seen| seen["status"]["restarts"] == 1 && is_running(seen));
     wait_hears(&cluster, "one", &address(&two, 0, 0), "a machine that began again answers");
 
     // A daemon is down for a while.
@@ -91,7 +92,7 @@ fn machines_of_a_network_reach_each_other_wherever_they_are() {
         cluster.cli(0, &["machine", "delete", name, "--yes", "--wait"]).ok();
     }
     cluster.cli(0, &["network", "delete", "lan", "--yes"]).ok();
-    poll::until("a host without networks has no rules for them", PATIENCE, || {
+    poll::until("a host without networks has no rules for them", || {
         let tables = cluster.run_on(0, "nft", &["list", "tables"]).ok().stdout;
         (!tables.contains("inet smartnode-")).then_some(())
     });
@@ -125,12 +126,11 @@ fn a_network_that_somebody_takes_away_is_mended() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn an_address_moves_with_its_machine() {
-    let cluster = Cluster::of(3, "netm");
+    let cluster = SharedCluster::attach();
     pack(&cluster);
     cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
     make(&cluster, "one", 0, &["lan"]);
-    let words =
-        ["machine", "create", "two", "--image", TOOLS, "--network", "lan", "--wait", "--timeout", "60s", "-o", "json"];
+    let words = ["machine", "create", "two", "--image", TOOLS, "--network", "lan", "--wait", "-o", "json"];
     let two = cluster.cli(0, &[&words[..], &["--", "/bin/sh", "-c", IDLE]].concat()).ok().json();
     let home = owner(&two).expect("it runs");
     wait_hears(&cluster, "one", &address(&two, 0, 0), "it answers where it is");
@@ -144,7 +144,7 @@ fn an_address_moves_with_its_machine() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn rules_say_who_may_speak_to_whom() {
-    let cluster = Cluster::of(2, "netf");
+    let cluster = SharedCluster::attach();
     pack(&cluster);
     cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
     let one = make(&cluster, "one", 0, &["lan"]);
@@ -178,7 +178,7 @@ fn rules_say_who_may_speak_to_whom() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn machines_and_services_have_names_wherever_they_run() {
-    let cluster = Cluster::of(3, "netn");
+    let cluster = SharedCluster::attach();
     pack(&cluster);
     for (name, subnet) in [("lan", "10.9.0.0/24"), ("back", "10.8.0.0/24")] {
         cluster.cli(0, &["network", "create", name, "--subnet", subnet]).ok();
@@ -186,14 +186,15 @@ fn machines_and_services_have_names_wherever_they_run() {
     make(&cluster, "one", 0, &["lan", "back"]);
     make_with(&cluster, "two", 1, &["lan"], &["--label", "service=web"]);
     make(&cluster, "three", 2, &["back"]);
-    for name in ["two", "two.default.internal", "three", "one"] {
+    let qualified = format!("two.{}.internal", cluster.tenant());
+    for name in ["two", qualified.as_str(), "three", "one"] {
         wait_hears(&cluster, "one", name, &format!("{name} is known to who shares a network with it"));
     }
     assert!(!hears(&cluster, "two", "three"), "and to nobody else");
 
     wait_hears(&cluster, "one", "web", "a service is its machines");
     cluster.cli(2, &["network", "trace", "one", "web"]).ok();
-    cluster.cli(2, &["network", "trace", "one", "two.default.internal"]).ok();
+    cluster.cli(2, &["network", "trace", "one", qualified.as_str()]).ok();
     cluster.cli(0, &["machine", "stop", "two", "--wait"]).ok();
     wait_silence(&cluster, "one", "web", "which run");
 }
@@ -243,8 +244,8 @@ fn machines_reach_the_outside_under_their_host_s_address_and_no_host() {
 fn served_by(cluster: &Cluster, host: usize) -> Option<String> {
     let door = SocketAddr::new(cluster.lab.host(host).address, 8080);
     let ask = || -> std::io::Result<String> {
-        let mut stream = TcpStream::connect_timeout(&door, Duration::from_secs(1))?;
-        stream.set_read_timeout(Some(Duration::from_secs(6)))?;
+        let mut stream = TcpStream::connect_timeout(&door, scaled(Duration::from_secs(1)))?;
+        stream.set_read_timeout(Some(scaled(Duration::from_secs(6))))?;
         stream.write_all(REQUEST)?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
@@ -271,7 +272,7 @@ fn client_of(cluster: &Cluster, host: usize, port: u16) -> UdpSocket {
 fn wait_echo(clients: &[UdpSocket], what: &str) {
     for client in clients {
         let (text, mut answer) = (vec![7; 60_000], vec![0; 65_535]);
-        poll::until(what, PATIENCE, || {
+        poll::until(what, || {
             client.send(&text).ok()?;
             let length = client.recv(&mut answer).ok()?;
             (answer[..length] == text).then_some(())
@@ -295,26 +296,21 @@ fn a_published_port_answers_on_every_node_for_all_machines_of_its_service() {
     cluster.cli(0, &["machine", "move", "echo", "--wait"]).ok();
     wait_echo(&clients, "also after it has moved");
 
-    let program = smartnode().display().to_string();
-    cluster.cli(0, &["image", "from-host", "counter", &program]).ok();
     for (name, node) in [("a", "n1"), ("b", "n2")] {
-        let head = ["machine", "create", name, "--image", "counter", "--node", node, "--label", "service=web"];
-        let rest =
-            ["--publish", "8080:80", "--wait", "--", &program, "counter-server", "--port", "80", "--file", "/count"];
+        let head = ["machine", "create", name, "--image", "perl", "--node", node, "--label", "service=web"];
+        let rest = ["--publish", "8080:80", "--wait", "--", "/usr/bin/perl", "-e", HTTP_SERVER];
         cluster.cli(0, &[&head[..], &rest].concat()).ok();
     }
     for host in 0..3 {
         let all = || (served_by(&cluster, host), served_by(&cluster, host));
-        poll::until("both answer in turn", PATIENCE, || {
+        poll::until("both answer in turn", || {
             let (one, other) = all();
             (one.is_some() && other.is_some() && one != other).then_some(())
         });
     }
     cluster.kill_host(1);
     for host in [0, 2] {
-        poll::until("the other one goes on", PATIENCE, || {
-            (served_by(&cluster, host).as_deref() == Some("a")).then_some(())
-        });
+        poll::until("the other one goes on", || (served_by(&cluster, host).as_deref() == Some("a")).then_some(()));
     }
 }
 
@@ -338,13 +334,14 @@ fn nodes_that_do_not_reach_each_other_are_joined_by_a_third() {
     let cut = format!(
         "add table inet cut; add chain inet cut input {{ type filter hook input priority 0; }}; add rule inet cut input ip saddr {other} drop"
     );
+    cluster.use_stale_reads();
     cluster.run_on(0, "nft", &[&cut]).ok();
-    poll::until("the third node passes packets on", PATIENCE, || {
+    poll::until("the third node passes packets on", || {
         (hears(&cluster, "one", &address) && way(&cluster)["via"] == "n3").then_some(())
     });
     cluster.cli(2, &["network", "trace", "one", "two"]).ok();
     cluster.run_on(0, "nft", &["delete table inet cut"]).ok();
-    poll::until("they reach each other again", PATIENCE, || {
+    poll::until("they reach each other again", || {
         (hears(&cluster, "one", &address) && way(&cluster)["way"] == "direct").then_some(())
     });
 }

@@ -6,13 +6,11 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, Reply, poll, smartnode};
 
-const PATIENCE: Duration = Duration::from_secs(30);
 /// A host in the subnet of the nodes.
 const BESIDE: &str = "10.77.0.254";
 
@@ -80,18 +78,18 @@ fn with_own_names() -> Cluster {
 }
 
 fn wait_told(tenant: &Tenant<'_>, told: &str) {
-    poll::until(told, PATIENCE, || tenant.cli("events").ok().stdout.contains(told).then_some(()));
+    poll::until(told, || tenant.cli("events").ok().stdout.contains(told).then_some(()));
 }
 
 fn ports_are_given(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>) {
-    poll::until("the ledger knows the front door", PATIENCE, || {
+    poll::until("the ledger knows the front door", || {
         a.start("door", "--dry-run --publish 443:80", IDLE).stderr.contains("belongs to the front doors").then_some(())
     });
     for port in ["80:80", "127.0.0.1:80:80", "10.77.0.1:443:80"] {
         a.start("door", &format!("--publish {port}"), IDLE).expect(4, &["belongs to the front doors"]);
     }
     let door = ["-s", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}", "http://10.77.0.1/"];
-    poll::until("the door answers", PATIENCE, || (cluster.run_on(0, "curl", &door).stdout == "404").then_some(()));
+    poll::until("the door answers", || (cluster.run_on(0, "curl", &door).stdout == "404").then_some(()));
     b.start("web", "--publish 81:80", IDLE).expect(4, &["port 81 was not given to tenant b", "--ports"]);
     a.start("web", "--publish 81:80 --wait", IDLE).ok();
     cluster.cli(0, &words("tenant update a --ports none")).ok();
@@ -144,7 +142,7 @@ fn nodes_go_nowhere(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>) {
         "nobody was there"
     );
     let mut pull = a.command(&words("image pull http://registry.example:5000/web:1")).spawn().expect("the CLI runs");
-    poll::until("what was opened is asked", PATIENCE, || registry.accept().ok());
+    poll::until("what was opened is asked", || registry.accept().ok());
     pull.kill().and_then(|()| pull.wait()).expect("it ends");
 }
 
@@ -193,7 +191,7 @@ fn a_guarded_tenant_on_a_worker_of_its_own_reaches_what_was_opened() {
     // Exit code 7 of curl: no connection. 28: not all of it in time.
     let ends = |code: i32, what: &str| {
         let fetch = || a.cli(&format!("exec one -- /usr/bin/curl -so /dev/null --max-time 2 http://{BESIDE}/")).code;
-        poll::until(what, PATIENCE, || (fetch() == code).then_some(()));
+        poll::until(what, || (fetch() == code).then_some(()));
     };
     ends(7, "the host beside the nodes is closed");
     cluster.cli(0, &words("tenant update a --reach 10.77.0.0/24")).ok();

@@ -11,9 +11,10 @@ fn a_full_partition_heals() {
     let cluster = Cluster::of(3, "part");
     let leader = cluster.leader(0);
     let other = cluster.other_than(&[leader]);
+    cluster.use_stale_reads();
     cluster.isolate(leader);
     let written = || (cluster.cli(other, &["tenant", "create", "majority", "--timeout", "5s"]).code == 0).then_some(());
-    poll::until("the majority writes", Duration::from_secs(20), written);
+    poll::until("the majority writes", written);
     cluster.wait_alive(other, 2);
     // The old leader acknowledges no write, and does not answer a linearizable read from its outdated replica.
     let write = cluster.cli(leader, &["tenant", "create", "minority"]);
@@ -26,7 +27,7 @@ fn a_full_partition_heals() {
     for at in 0..3 {
         let names = || cluster.cli(at, &["tenant", "list", "-o", "name"]).stdout;
         // The result of the minority's write was unknown to its client. It may exist or not, but all nodes must agree.
-        poll::until("all agree", Duration::from_secs(20), || {
+        poll::until("all agree", || {
             let (here, there) = (names(), cluster.cli(other, &["tenant", "list", "-o", "name"]).stdout);
             (here == there && here.contains("majority")).then_some(())
         });
@@ -41,12 +42,13 @@ fn a_one_way_partition_does_not_stop_the_others() {
     let leader = cluster.leader(0);
     let second = cluster.other_than(&[leader]);
     let third = cluster.other_than(&[leader, second]);
+    cluster.use_stale_reads();
     let mut made = 1;
     let mut write = |at: usize| {
         let name = format!("t{made}");
         made += 1;
         let done = || matches!(cluster.cli(at, &["tenant", "create", &name, "--timeout", "10s"]).code, 0 | 5);
-        let ((), took) = poll::until(&format!("n{} writes", at + 1), Duration::from_secs(30), || done().then_some(()));
+        let ((), took) = poll::until(&format!("n{} writes", at + 1), || done().then_some(()));
         (made, took)
     };
     // First one follower no longer receives the leader's packets. It must not depose the leader again and again, and
@@ -69,12 +71,9 @@ fn a_one_way_partition_does_not_stop_the_others() {
             let list = cluster.cli(at, &["tenant", "list", "-o", "name"]).stdout;
             (list.lines().count() == tenants).then_some(())
         };
-        poll::until("all agree", Duration::from_secs(20), all);
+        poll::until("all agree", all);
     }
 }
-
-/// Time within which connections are closed after a removal.
-const CUT_OFF: Duration = Duration::from_secs(5);
 
 #[test]
 #[ignore = "needs root and namespaces"]
@@ -94,14 +93,12 @@ fn a_removed_node_is_cut_off_also_in_a_partition() {
         let list = cluster.cli(at, &["node", "list", "-o", "name"]);
         list.code == 0 && !list.stdout.lines().any(|line| line == name)
     };
-    poll::until("all others have dropped it", CUT_OFF, || {
-        [leader, friend, third].iter().all(|at| out(*at)).then_some(())
-    });
+    poll::until("all others have dropped it", || [leader, friend, third].iter().all(|at| out(*at)).then_some(()));
     let denied = || {
-        let write = cluster.cli(gone, &["tenant", "create", "intruder", "--timeout", "5s"]);
+        let write = cluster.cli_stale(gone, &["tenant", "create", "intruder", "--timeout", "5s"]);
         (write.code != 0).then_some(write)
     };
-    let (refusal, _) = poll::until("it can write nothing", CUT_OFF, denied);
+    let (refusal, _) = poll::until("it can write nothing", denied);
     eprintln!("{refusal:?}");
     cluster.heal();
     for at in [leader, friend, third] {

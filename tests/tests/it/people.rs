@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use serde_json::Value;
 use smartnode_tests::machines::IDLE;
@@ -24,7 +23,7 @@ fn reachable(tag: &str) -> Cluster {
 }
 
 fn machine(name: &str) -> Vec<&str> {
-    let head = ["machine", "create", name, "--image", "base", "--network", "none", "--wait", "--timeout", "60s"];
+    let head = ["machine", "create", name, "--image", "base", "--network", "none", "--wait"];
     [&head[..], &["--", "/bin/sh", "-c", IDLE]].concat()
 }
 
@@ -83,7 +82,7 @@ fn a_stranger_does_a_day_s_work_with_nothing_but_a_token() {
     let service = ["service", "create", "api", "--image", "base", "--network", "none", "--wait"];
     run(&cluster, &[&service[..], &["--", "/bin/sh", "-c", IDLE]].concat()).ok();
     run(&cluster, &["service", "scale", "api=2"]).ok();
-    poll::until("the service has grown", Duration::from_secs(60), || {
+    poll::until("the service has grown", || {
         let api = run(&cluster, &["service", "inspect", "api", "-o", "json"]).ok().json();
         (api["ready"] == 2).then_some(())
     });
@@ -132,7 +131,7 @@ fn a_token_that_is_over_opens_nothing_and_closes_what_it_has_opened() {
     shell.stdout.as_mut().expect("its output").read_exact(&mut heard).expect("it answers");
     assert_eq!(&heard, b"hello\n");
     cluster.cli(0, &["token", "revoke", made["id"].as_str().expect("an id")]).ok();
-    poll::until("the open shell ends", Duration::from_secs(15), || shell.try_wait().expect("a child"));
+    poll::until("the open shell ends", || shell.try_wait().expect("a child"));
     let _ = shell.wait();
     run(&cluster, &["machine", "list"]).expect(4, &["revoked"]);
 
@@ -142,7 +141,7 @@ fn a_token_that_is_over_opens_nothing_and_closes_what_it_has_opened() {
     run(&cluster, &["whoami"]).expect(4, &["revoked"]);
 
     let short = token(&cluster, &["--tenant", "acme", "--role", "viewer", "--ttl", "1s"]);
-    poll::until("its time is over", Duration::from_secs(15), || {
+    poll::until("its time is over", || {
         log_in(&cluster, &short, &secret(&short)).stderr.contains("is over").then_some(())
     });
     let elsewhere = token(&cluster, &["--tenant", "acme", "--role", "viewer", "--from", "203.0.113.0/24"]);
@@ -165,7 +164,7 @@ fn a_token_that_is_over_opens_nothing_and_closes_what_it_has_opened() {
 #[ignore = "needs root and namespaces"]
 fn a_node_outside_raft_knows_tokens_and_their_revocation() {
     let cluster = Cluster::of(6, "spares");
-    let (spare, _) = poll::until("one node is outside Raft", Duration::from_secs(60), || {
+    let (spare, _) = poll::until("one node is outside Raft", || {
         let status = cluster.get(0, "/v1/status")?;
         let members = ["voters", "standbys"].map(|key| status[key].as_array().map(Vec::len));
         let nodes = cluster.get(0, "/v1/nodes")?;
@@ -174,8 +173,8 @@ fn a_node_outside_raft_knows_tokens_and_their_revocation() {
     });
     let made = token(&cluster, &["--role", "auditor"]);
     let secret = made["token"].as_str().expect("a token");
-    let ask = || paste(cluster.lab.client(spare, &["whoami", "--token-file", "-"]), secret);
-    poll::until("it takes a new token", Duration::from_secs(10), || (ask().code == 0).then_some(()));
+    let ask = || paste(cluster.client(spare, &["whoami", "--token-file", "-"]), secret);
+    poll::until("it takes a new token", || (ask().code == 0).then_some(()));
     cluster.cli(0, &["token", "revoke", made["id"].as_str().expect("an id")]).ok();
-    poll::until("it takes it no more", Duration::from_secs(10), || (ask().code == 4).then_some(()));
+    poll::until("it takes it no more", || (ask().code == 4).then_some(()));
 }

@@ -2,7 +2,6 @@
 #![expect(clippy::disallowed_methods, reason = "makes a large file for an image")]
 
 use std::fs;
-use std::time::Duration;
 
 use serde_json::Value;
 use smartnode_tests::Cluster;
@@ -14,8 +13,6 @@ const IMAGE_MIB: usize = 48;
 const DISK_MIB: u32 = 90;
 /// Position of the small node.
 const SMALL: usize = 3;
-/// Time-out for confirming a node's death, a failed start, and the start on a third node.
-const FAILOVER: Duration = Duration::from_secs(90);
 
 /// Four nodes. The last one has a small disk, and is alone in its zone. The cluster must be dropped before that disk,
 /// which has the list of control groups to remove.
@@ -49,7 +46,7 @@ fn a_node_that_is_too_small_is_no_dead_end() {
     pack(&cluster);
 
     // Its zone has no machine of the service, but its disk has no space for the image.
-    let script = ["--network", "none", "--wait", "--timeout", "60s", "--", "/bin/sh", "-c", IDLE];
+    let script = ["--network", "none", "--wait", "--", "/bin/sh", "-c", IDLE];
     let words = [&["service", "create", "web", "--image", "base", "--replicas", "2"][..], &script].concat();
     cluster.cli(0, &words).ok();
     let machines = cluster.get(0, "/v1/tenants/default/machines").unwrap();
@@ -65,7 +62,7 @@ fn a_node_that_is_too_small_is_no_dead_end() {
     cluster.saved(0, "data");
     cluster.kill_host(1);
     let lives = |machine: &Value| is_running(machine) && ![Some(1), Some(SMALL)].contains(&owner(machine));
-    cluster.wait_machine(0, "db", "runs where there is room", FAILOVER, lives);
+    cluster.wait_machine(0, "db", "runs where there is room", lives);
     assert_eq!(cluster.exec(0, "db", &["/bin/cat", "/data/word"]).ok().stdout, "here\n");
 
     // If no node has enough space, the reported reason is the true one, and the start is not repeated forever.
@@ -74,5 +71,5 @@ fn a_node_that_is_too_small_is_no_dead_end() {
     cluster.cli(0, &pinned).ok();
     let full =
         |machine: &Value| machine["waiting"].as_str().is_some_and(|why| why.contains("the disk of n4 has no room for"));
-    cluster.wait_machine(0, "stuck", "says what it waits for", Duration::from_secs(30), full);
+    cluster.wait_machine(0, "stuck", "says what it waits for", full);
 }

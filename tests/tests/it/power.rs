@@ -4,14 +4,10 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use smartnode_tests::machines::{COUNT, IDLE, owner, pid};
 use smartnode_tests::{Cluster, poll};
-
-/// Time-out for a machine to run on the expected node. Longer than a move takes, and shorter than an absence.
-const SOON: Duration = Duration::from_secs(30);
 
 fn script(path: &Path, text: &str) {
     fs::write(path, format!("#!/bin/sh\n{text}\n")).unwrap();
@@ -52,17 +48,17 @@ fn a_reboot_keeps_machines_and_a_power_off_hands_them_over_with_their_disks() {
     go_down(&mut cluster, home, &jobs[home], "reboot.target");
     assert_eq!(cluster.wait_ended(home), 0);
     let now_ms = || std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
-    let (until_ms, _) = poll::until("the node is absent", SOON, || node(&cluster)?["absent_until_ms"].as_u64());
+    let (until_ms, _) = poll::until("the node is absent", || node(&cluster)?["absent_until_ms"].as_u64());
     let minutes = until_ms.saturating_sub(now_ms()) / 60_000;
     assert!((8..=10).contains(&minutes), "it is absent for {minutes} minutes");
     cluster.start(home);
     cluster.wait_ready(home);
-    let (kept, _) = cluster.wait_on(home, "count", home, SOON);
+    let (kept, _) = cluster.wait_on(home, "count", home);
     assert_eq!(pid(&kept), pid(&made));
 
     let counted = *cluster.counted(home, "count").last().expect("it has counted");
     go_down(&mut cluster, home, &jobs[home], "poweroff.target");
-    let (next, took) = cluster.wait_elsewhere(other, "count", home, SOON);
+    let (next, took) = cluster.wait_elsewhere(other, "count", home);
     eprintln!("handed over within {took:?}");
     cluster.expect_count_past(next, "count", counted);
     assert_eq!(cluster.wait_ended(home), 0);
@@ -73,8 +69,8 @@ fn a_reboot_keeps_machines_and_a_power_off_hands_them_over_with_their_disks() {
 
     cluster.start(home);
     cluster.wait_ready(home);
-    cluster.wait_on(other, "bound", home, SOON);
-    poll::until("it takes new machines", SOON, || (node(&cluster)?["draining"] == false).then_some(()));
+    cluster.wait_on(other, "bound", home);
+    poll::until("it takes new machines", || (node(&cluster)?["draining"] == false).then_some(()));
     let refused = cluster.cli(other, &["machine", "move", "bound", "--wait"]);
     refused.expect(5, &["pinned to", "smartnode stop --absence 10m"]);
 }

@@ -2,14 +2,11 @@
 #![expect(clippy::disallowed_methods, reason = "reads and cuts backups")]
 
 use std::fs;
-use std::time::Duration;
 
 use serde_json::Value;
 use smartnode_tests::machines::{IDLE, owner, pid};
 use smartnode_tests::{Cluster, poll};
 
-/// Time-out for running the machines of a lost node on another one.
-const FAILOVER: Duration = Duration::from_secs(60);
 /// An age key pair, and the secret key of another one.
 const RECIPIENT: &str = "age1t7rxyev2z3rw82stdlrrepyc39nvn86l5078zqkf5uasdy86jp6svpy7pa";
 const KEY: &str = "AGE-SECRET-KEY-1GQ9778VQXMMJVE8SK7J6VT8UJ4HDQAJUVSFCWCM02D8GEWQ72PVQ2Y5J33";
@@ -28,7 +25,7 @@ fn copies(cluster: &Cluster) -> (Vec<usize>, usize) {
         let standby = position(status["standbys"].get(0)?)?;
         (voters.len() == 3).then_some((voters, standby))
     };
-    poll::until("there are three voters and a standby", Duration::from_secs(30), look).0
+    poll::until("there are three voters and a standby", look).0
 }
 
 #[test]
@@ -50,23 +47,22 @@ fn a_survivor_goes_on_without_the_majority_that_is_lost() {
     cluster.cli(left[0], &words).expect(5, &["answers: it is not gone"]);
     for at in left {
         let what = format!("n{} has what was acknowledged", at + 1);
-        poll::until(&what, Duration::from_secs(10), || cluster.get(at, "/v1/tenants/before"));
+        poll::until(&what, || cluster.get(at, "/v1/tenants/before"));
     }
 
     lost.iter().for_each(|at| cluster.kill_host(*at));
-    let recovers = |at: &usize| cluster.cli(*at, &words).code == 0;
-    let (survivor, _) =
-        poll::until("the survivor whose copy is best goes on", FAILOVER, || left.into_iter().find(recovers));
+    let recovers = |at: &usize| cluster.cli_stale(*at, &words).code == 0;
+    let (survivor, _) = poll::until("the survivor whose copy is best goes on", || left.into_iter().find(recovers));
     let other = if survivor == left[0] { left[1] } else { left[0] };
     cluster.cli(survivor, &["tenant", "create", "after"]).ok();
-    poll::until("the other survivor follows", Duration::from_secs(30), || {
+    poll::until("the other survivor follows", || {
         let status = cluster.get(other, "/v1/status")?;
         (status["epoch"] == 2).then(|| cluster.get(other, "/v1/tenants/after")).flatten()
     });
     assert!(cluster.get(other, "/v1/tenants/before").is_some());
-    let (machine, _) = cluster.wait_on(survivor, "kept", left[0], Duration::from_secs(10));
+    let (machine, _) = cluster.wait_on(survivor, "kept", left[0]);
     assert_eq!(pid(&machine), pid(&kept), "it ran on");
-    cluster.wait_elsewhere(survivor, "away", lost[0], FAILOVER);
+    cluster.wait_elsewhere(survivor, "away", lost[0]);
 
     for at in lost {
         cluster.daemon_fails(at, &["start"]).expect(4, &["was removed from the cluster", "join"]);
@@ -108,5 +104,5 @@ fn a_backup_brings_a_cluster_back_that_has_no_node_left() {
     restore(&cluster, &file, &key).expect(5, &["is the data directory of n2"]);
     cluster.start(1);
     cluster.wait_ready(1);
-    cluster.wait_on(1, "m", 1, FAILOVER);
+    cluster.wait_on(1, "m", 1);
 }

@@ -38,9 +38,7 @@ fn a_crash_between_admission_and_certificate_burns_nothing() {
          add rule ip story door udp sport 7420 @th,64,1 0 drop";
     cluster.run_on(1, "nft", &[deaf]).ok();
     cluster.join(1, &token);
-    poll::until("the ledger has admitted n2", Duration::from_secs(20), || {
-        names(&cluster).contains(&"n2".to_owned()).then_some(())
-    });
+    poll::until("the ledger has admitted n2", || names(&cluster).contains(&"n2".to_owned()).then_some(()));
     cluster.kill_daemon(1);
     expect_no_member(&mut cluster, 1);
     assert_eq!(uses_left(&cluster), [0]);
@@ -197,6 +195,7 @@ fn a_host_that_left_or_was_removed_joins_anew() {
 #[ignore = "needs root and namespaces"]
 fn nodes_that_go_one_right_after_the_other_do_not_take_the_ledger_along() {
     let mut cluster = Cluster::of(5, "going");
+    cluster.use_stale_reads();
     // Each of them may be a voter. Even without a pause, the second one must not leave before the first one is
     // replaced.
     cluster.cli(4, &["node", "remove", "n1", "--yes"]).ok();

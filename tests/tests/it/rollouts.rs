@@ -7,6 +7,7 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+use fabric::testing::scaled;
 use serde_json::{Value, json};
 use smartnode_tests::machines::pid;
 use smartnode_tests::registry::Registry;
@@ -59,8 +60,8 @@ fn up(cluster: &Cluster, service: Value, flags: &[&str]) -> Reply {
 
 /// The version that answers.
 fn ask(door: SocketAddr) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&door, Duration::from_secs(2))?;
-    stream.set_read_timeout(Some(READ_TIMEOUT))?;
+    let mut stream = TcpStream::connect_timeout(&door, scaled(Duration::from_secs(2)))?;
+    stream.set_read_timeout(Some(scaled(READ_TIMEOUT)))?;
     stream.write_all(format!("GET / HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\n\r\n").as_bytes())?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;

@@ -4,12 +4,10 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+use fabric::testing::scaled;
 use serde_json::Value;
 use smartnode_lab::outside::REQUEST;
 use smartnode_tests::{Cluster, Reply, poll, smartnode};
-
-/// Time-out for replacing the machines of a dead node, and for the minute of a job.
-const PATIENCE: Duration = Duration::from_secs(90);
 
 fn service(cluster: &Cluster, name: &str) -> Option<Value> {
     cluster.get(0, &format!("/v1/tenants/default/services/{name}"))
@@ -25,8 +23,8 @@ fn nodes(service: &Value) -> Vec<&str> {
 
 /// Sends one request to a published port.
 fn ask(door: SocketAddr) -> io::Result<()> {
-    let mut stream = TcpStream::connect_timeout(&door, Duration::from_secs(2))?;
-    stream.set_read_timeout(Some(Duration::from_secs(6)))?;
+    let mut stream = TcpStream::connect_timeout(&door, scaled(Duration::from_secs(2)))?;
+    stream.set_read_timeout(Some(scaled(Duration::from_secs(6))))?;
     stream.write_all(REQUEST)?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
@@ -35,7 +33,7 @@ fn ask(door: SocketAddr) -> io::Result<()> {
 
 /// Updates the service while a client repeats requests: each must be answered.
 fn update(cluster: &Cluster, flags: &[&str]) -> Reply {
-    let words = [&["service", "update", "web", "--wait", "--timeout", "120s"][..], flags].concat();
+    let words = [&["service", "update", "web", "--wait"][..], flags].concat();
     let door = SocketAddr::new(cluster.lab.host(0).address, 8080);
     cluster.unnoticed(&words, || ask(door))
 }
@@ -51,7 +49,7 @@ fn a_service_stays_as_wanted_through_updates_and_the_end_of_a_node() {
     cluster.cli(1, &[&["service", "create", "tick"][..], &image, &job].concat()).ok();
 
     let head = ["service", "create", "web", "--replicas", "3", "--publish", "8080:80"];
-    let policy = ["--update-monitor", "1s", "--update-drain", "2s", "--wait", "--timeout", "90s", "-o", "json"];
+    let policy = ["--update-monitor", "1s", "--update-drain", "2s", "--wait", "-o", "json"];
     let rest = ["--", &program, "counter-server", "--port", "80", "--file", "/dev/shm/count"];
     let made = cluster.cli(0, &[&head[..], &image, &policy, &rest].concat()).ok().json();
     assert_eq!(nodes(&made), ["n1", "n2", "n3"], "{made}");
@@ -75,21 +73,21 @@ fn a_service_stays_as_wanted_through_updates_and_the_end_of_a_node() {
     let script = format!("{ask} {scale}; exec {program} counter-server --port 80 --file /dev/shm/count");
     cluster.cli(0, &["service", "create", "own", "--api", "--image", "counter", "--", "/bin/sh", "-c", &script]).ok();
     let has_grown = |ready: u64| service(&cluster, "own").filter(|own| own["ready"].as_u64() >= Some(ready));
-    poll::until("a service has scaled itself", PATIENCE, || has_grown(2));
+    poll::until("a service has scaled itself", || has_grown(2));
 
     let has_run = || service(&cluster, "tick").filter(|job| job["runs"][0]["ended_ms"].is_u64());
-    let (job, _) = poll::until("the job has run", PATIENCE, has_run);
+    let (job, _) = poll::until("the job has run", has_run);
     let runs = job["runs"].as_array().unwrap();
     assert!(runs.iter().all(|run| run["failure"].is_null() && run["tries"].as_u64() <= Some(1)), "{job}");
     assert!(runs.windows(2).all(|pair| pair[0]["due_ms"].as_u64() < pair[1]["due_ms"].as_u64()), "{job}");
 
-    let (own, _) = poll::until("the service has grown by its metric", PATIENCE, || {
+    let (own, _) = poll::until("the service has grown by its metric", || {
         has_grown(3).filter(|own| own["metric"]["average"].as_f64() > Some(1.0))
     });
     assert_eq!(own["metric"]["target"], 1, "{own}");
 
     cluster.kill_host(2);
-    poll::until("three work again", PATIENCE, || {
+    poll::until("three work again", || {
         let service = service(&cluster, "web")?;
         let nodes = nodes(&service);
         (nodes.len() == 3 && !nodes.contains(&"n3")).then_some(())

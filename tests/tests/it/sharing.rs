@@ -2,14 +2,12 @@
 //! owner each.
 
 use std::net::TcpListener;
-use std::time::Duration;
 
 use smartnode_tests::hosts::SmallDisk;
 use smartnode_tests::machines::{IDLE, IMAGE, pid};
 use smartnode_tests::{Cluster, http, poll};
 
 const DISK_MIB: u32 = 192;
-const SOON: Duration = Duration::from_secs(40);
 
 fn reason(machine: &serde_json::Value) -> &str {
     machine["status"]["reason"].as_str().unwrap_or_default()
@@ -38,7 +36,7 @@ fn a_machine_that_fills_the_disk_is_stopped_and_its_voter_goes_on() {
     make(&cluster, "hog", &["--node", "n2"], &format!("cat /dev/zero > /all; {IDLE}"));
     let stopped =
         |machine: &serde_json::Value| machine["status"]["state"] == "stopped" && reason(machine).contains("disk full");
-    cluster.wait_machine(0, "hog", "is stopped, and says why", SOON, stopped);
+    cluster.wait_machine(0, "hog", "is stopped, and says why", stopped);
 
     // Now every write needs the voter on the full disk, which only has its reserved space.
     cluster.kill_daemon(2);
@@ -50,7 +48,7 @@ fn a_machine_that_fills_the_disk_is_stopped_and_its_voter_goes_on() {
             let answer = http::ask(&socket, "POST", "/v1/tenants", &[&key], &body);
             (200..300).contains(&answer.status).then_some(())
         };
-        poll::until(&format!("n2 writes t{number}"), SOON, written);
+        poll::until(&format!("n2 writes t{number}"), written);
     }
     assert!(stopped(&cluster.inspect(0, "hog").unwrap()));
     assert_eq!(pid(&cluster.inspect(0, "quiet").unwrap()), pid(&quiet), "who is not to blame runs on");
@@ -59,9 +57,9 @@ fn a_machine_that_fills_the_disk_is_stopped_and_its_voter_goes_on() {
 
     // No machine is placed there until there is space again.
     make(&cluster, "late", &["--node", "n2"], IDLE);
-    cluster.wait_machine(0, "late", "waits for room", SOON, |machine| waits(machine).contains("nearly full"));
+    cluster.wait_machine(0, "late", "waits for room", |machine| waits(machine).contains("nearly full"));
     cluster.cli(0, &["machine", "delete", "hog", "--yes", "--wait"]).ok();
-    cluster.wait_on(0, "late", 1, SOON);
+    cluster.wait_on(0, "late", 1);
     assert_eq!(pid(&cluster.inspect(0, "quiet").unwrap()), pid(&quiet));
     cluster.start(2);
     cluster.wait_ready(2);
@@ -79,15 +77,15 @@ fn a_published_port_is_one_machine_s() {
     cluster.cli(0, &second).expect(5, &["port 8080 is published by machine first", "service"]);
     cluster.cli(0, &["machine", "delete", "first", "--yes", "--wait"]).ok();
     cluster.cli(0, &second).ok();
-    cluster.wait_on(0, "second", 0, SOON);
+    cluster.wait_on(0, "second", 0);
 
     // A program of the host uses this port: the machine runs, and reports that it is not reachable.
     let foreign = cluster.in_network(Some(0), || TcpListener::bind("[::]:9090")).unwrap();
     cluster.create(0, "third", &["--publish", "9090:80"], IDLE);
     let told =
         |machine: &serde_json::Value| machine["status"]["state"] == "running" && reason(machine).contains("port 9090");
-    cluster.wait_machine(0, "third", "says which port it lacks", SOON, told);
+    cluster.wait_machine(0, "third", "says which port it lacks", told);
     assert!(cluster.cli(0, &["events"]).ok().stdout.contains("port-taken"));
     drop(foreign);
-    cluster.wait_machine(0, "third", "has its port", SOON, |machine| reason(machine).is_empty());
+    cluster.wait_machine(0, "third", "has its port", |machine| reason(machine).is_empty());
 }

@@ -3,17 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use fabric::testing::deadline;
 use ring::hmac;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::web::{Asked, Web};
 use smartnode_tests::{Cluster, http, poll};
-
-const TOLD: Duration = Duration::from_secs(90);
 
 fn listening(cluster: &Cluster) -> Web {
     Web::start(cluster, None, |_| (200, String::new()))
@@ -27,7 +25,7 @@ fn alarms(web: &Web, kind: &str, words: &str) -> BTreeMap<String, Asked> {
 
 fn told(web: &Web, kind: &str, words: &str) -> Asked {
     let found = || alarms(web, kind, words).into_values().next();
-    poll::until_or(TOLD, found, || format!("{kind} {words} is told, and not only {:#?}", web.taken())).0
+    poll::until_or(found, || format!("{kind} {words} is told, and not only {:#?}", web.taken())).0
 }
 
 #[test]
@@ -82,7 +80,7 @@ fn all_events_arrive_though_the_leader_dies_while_it_sends_them() {
         let (key, body) = (format!("Idempotency-Key: {number}"), format!(r#"{{"what": "e{number}", "for_ms": 1}}"#));
         let ask =
             || http::try_ask(&socket, "POST", "/v1/alarms/mute", &[&key], &body).ok().filter(|it| it.status == 204);
-        poll::until("the ledger takes a write", TOLD, ask);
+        poll::until("the ledger takes a write", ask);
     };
     std::thread::scope(|scope| {
         (0..8).for_each(|first| drop(scope.spawn(move || (first..count).step_by(8).for_each(mute))))
@@ -90,7 +88,7 @@ fn all_events_arrive_though_the_leader_dies_while_it_sends_them() {
     cluster.cli(0, &["sink", "test", "all"]).expect(1, &["503"]);
 
     room.store(count / 2, Ordering::Relaxed);
-    poll::until("half of them have arrived", 2 * TOLD, || (web.count() == count / 2).then_some(()));
+    poll::within("half of them have arrived", 2 * deadline(), || (web.count() == count / 2).then_some(()));
     cluster.kill_host(cluster.leader(0));
     room.store(usize::MAX, Ordering::Relaxed);
     let subjects = || {
@@ -100,7 +98,7 @@ fn all_events_arrive_though_the_leader_dies_while_it_sends_them() {
         }
         (by_id.len(), by_id.values().map(|event| event["subject"].to_string()).collect::<BTreeSet<_>>().len())
     };
-    poll::until("all have arrived", 2 * TOLD, || (web.count() >= count && subjects().1 == count).then_some(()));
+    poll::within("all have arrived", 2 * deadline(), || (web.count() >= count && subjects().1 == count).then_some(()));
     assert_eq!(subjects(), (count, count), "repeats have the id of the first one");
 }
 

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
 use smartnode_tests::machines::{IDLE, owner};
-use smartnode_tests::reaching::PATIENCE;
 use smartnode_tests::routers::shell;
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, Reply, poll, smartnode};
@@ -31,9 +30,7 @@ impl Server {
         command.args(words("--mount --uts --pid --fork --mount-proc --kill-child sh -ec")).arg(script);
         let server = Server { process: command.stdin(Stdio::null()).spawn().expect("unshare runs"), programs };
         let address = (host.address, 22);
-        poll::until("sshd listens", PATIENCE, || {
-            cluster.in_network(None, || std::net::TcpStream::connect(address).ok())
-        });
+        poll::until("sshd listens", || cluster.in_network(None, || std::net::TcpStream::connect(address).ok()));
         server
     }
 
@@ -94,7 +91,7 @@ fn hosts_are_added_and_upgraded_in_turn_until_one_fails() {
     cluster.wait_alive(0, 4);
     cluster.wait_tolerance(0);
     let kernel = shell("uname -r");
-    poll::until("all nodes tell their kernel", PATIENCE, || {
+    poll::until("all nodes tell their kernel", || {
         (cluster.say("node list").stdout.matches(kernel.trim()).count() == 4).then_some(())
     });
     cluster.pack(0);

@@ -69,7 +69,7 @@ fn handshakes_that_never_end_take_nothing_from_the_others() {
     };
     std::thread::scope(|scope| {
         let strangers = scope.spawn(|| cluster.in_network(Some(2), knock));
-        poll::until("the strangers give up", Duration::from_secs(120), || {
+        poll::until("the strangers give up", || {
             // The node serves its users meanwhile.
             cluster.cli(0, &["status"]).ok();
             strangers.is_finished().then_some(())

@@ -9,6 +9,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
+use fabric::testing::deadline;
 use smartnode_tests::machines::{IDLE, IMAGE};
 use smartnode_tests::{Cluster, http, poll};
 
@@ -20,7 +21,7 @@ fn open(socket: &Path, tenant: &str, verb: &str, what: &str) -> (UnixStream, Str
     let line = format!("{verb} /v1/tenants/{tenant}/machines/quiet/{what} HTTP/1.1");
     let upgrade = "Connection: upgrade\r\nUpgrade: smartnode-stream";
     let mut stream = http::open(socket, &format!("{line}\r\nHost: localhost\r\n{upgrade}\r\n\r\n"));
-    stream.set_read_timeout(Some(Duration::from_secs(30))).expect("a time-out");
+    stream.set_read_timeout(Some(deadline())).expect("a time-out");
     let mut status = [0; 12];
     stream.read_exact(&mut status).expect("an answer");
     (stream, String::from_utf8_lossy(&status[9..]).into_owned())
@@ -40,17 +41,17 @@ fn followers_that_went_leave_nothing_behind_and_those_that_stay_starve_nobody() 
     cluster.cli(0, &["--tenant", "calm", "image", "from-host", IMAGE, "/bin/sh", "/bin/sleep"]).ok();
     let create =
         ["--tenant", "calm", "machine", "create", "quiet", "--image", IMAGE, "--node", "n2", "--network", "none"];
-    cluster.cli(0, &[&create[..], &["--wait", "--timeout", "60s", "--", "/bin/sh", "-c", IDLE]].concat()).ok();
+    cluster.cli(0, &[&create[..], &["--wait", "--", "/bin/sh", "-c", IDLE]].concat()).ok();
     let socket = cluster.lab.host(0).admin_socket();
     for round in 0..3 {
-        poll::until(&format!("followers are served in round {round}"), Duration::from_secs(20), || {
+        poll::until(&format!("followers are served in round {round}"), || {
             let followers: Vec<_> = (0..PLACES * 3 / 8).map(|_| follow(&socket, "default")).collect();
             followers.iter().all(|(_, status)| status == "200").then_some(())
         });
     }
 
     let mut held = vec![];
-    poll::until("a tenant has its half of the places, and no more", Duration::from_secs(20), || {
+    poll::until("a tenant has its half of the places, and no more", || {
         let (stream, status) = follow(&socket, "default");
         if status == "200" {
             held.push(stream);
@@ -68,7 +69,7 @@ fn followers_that_went_leave_nothing_behind_and_those_that_stay_starve_nobody() 
         cluster.create(at, &format!("new{at}"), &[], IDLE);
     }
     drop(held);
-    poll::until("programs run there again", Duration::from_secs(20), || {
+    poll::until("programs run there again", || {
         (cluster.exec(0, "quiet", &["/bin/sh", "-c", "true"]).code == 0).then_some(())
     });
 }
@@ -99,13 +100,13 @@ fn a_client_that_dies_takes_its_program_along_though_that_takes_no_input() {
         let seconds = format!("77{at}77");
         let words = ["machine", "exec", "busy", "--", "/bin/sleep", &seconds];
         let zeroes = fs::File::open("/dev/zero").expect("zeroes");
-        let mut client = cluster.lab.client(at, &words).stdin(zeroes).spawn().expect("the CLI");
+        let mut client = cluster.client(at, &words).stdin(zeroes).spawn().expect("the CLI");
         let program = format!("/bin/sleep {seconds}");
-        poll::until("the program runs", Duration::from_secs(20), || lives(&program).then_some(()));
+        poll::until("the program runs", || lives(&program).then_some(()));
         let mut before = 0;
         poll::until_every(
             Duration::from_millis(500),
-            Duration::from_secs(20),
+            deadline(),
             || {
                 let now = bytes_read(client.id());
                 (now == std::mem::replace(&mut before, now) && now > 1 << 16).then_some(())
@@ -114,6 +115,6 @@ fn a_client_that_dies_takes_its_program_along_though_that_takes_no_input() {
         );
         client.kill().expect("SIGKILL");
         client.wait().expect("it is dead");
-        poll::until("the program has ended as well", Duration::from_secs(20), || (!lives(&program)).then_some(()));
+        poll::until("the program has ended as well", || (!lives(&program)).then_some(()));
     }
 }

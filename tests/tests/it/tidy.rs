@@ -174,7 +174,7 @@ fn packages_depend_in_one_direction() {
             "sim",
             "fabric raft-store netvirt runtime storage vm api outward settings member machines traffic backend daemon",
         ),
-        ("tests", "fabric raft-store netvirt lab cli"),
+        ("tests", "fabric raft-store netvirt lab"),
     ];
     let workspace = fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let members = workspace.lines().find_map(|line| line.strip_prefix("members = [")).unwrap();

@@ -1,16 +1,13 @@
 //! The cluster's messages to its operators when something is wrong.
 
-use std::time::Duration;
-
 use smartnode_tests::hosts::SmallDisk;
 use smartnode_tests::machines::{IDLE, IMAGE, owner};
 use smartnode_tests::{Cluster, poll};
 
-/// Problems that a node reports, as `machine default/db: why -> what helps`, without those caused by load on this host.
+/// Problems that a node reports, as `machine default/db: why -> what helps`, except for low memory on the real host.
 fn unwell(cluster: &Cluster, asked: usize) -> Option<Vec<String>> {
     let status = cluster.get(asked, "/v1/status")?;
-    let of_host =
-        |trouble: &serde_json::Value| ["overload", "memory"].contains(&trouble["code"].as_str().unwrap_or(""));
+    let of_host = |trouble: &serde_json::Value| trouble["code"] == "memory";
     let word = |trouble: &serde_json::Value, key: &str| trouble[key].as_str().unwrap_or_default().to_owned();
     let words = |trouble: &serde_json::Value| {
         let [kind, name, reason, next] = ["kind", "name", "reason", "next"].map(|key| word(trouble, key));
@@ -26,9 +23,8 @@ fn crashes_and_missing_voters_are_told_where_an_operator_looks() {
     cluster.pack(0);
     let head = ["machine", "create", "bad", "--image", IMAGE, "--restart", "always"];
     cluster.cli(0, &[&head[..], &["--", "/bin/sh", "-c", "echo no luck; exit 3"]].concat()).ok();
-    let limit = Duration::from_secs(30);
     for asked in 0..3 {
-        poll::until("its status names the machine", limit, || {
+        poll::until("its status names the machine", || {
             let status = cluster.get(asked, "/v1/status")?;
             let named = status["troubles"].as_array()?.iter().any(|trouble| {
                 trouble["name"] == "default/bad" && trouble["reason"].to_string().contains("its program ended with 3")
@@ -39,7 +35,7 @@ fn crashes_and_missing_voters_are_told_where_an_operator_looks() {
         });
     }
     let home = owner(&cluster.inspect(0, "bad").unwrap()).unwrap();
-    let (events, _) = poll::until("an event has the reason and the last output", limit, || {
+    let (events, _) = poll::until("an event has the reason and the last output", || {
         let events = cluster.cli(home, &["events"]).ok().stdout;
         (events.contains("its program ended with 3") && events.contains("no luck")).then_some(events)
     });
@@ -47,6 +43,7 @@ fn crashes_and_missing_voters_are_told_where_an_operator_looks() {
 
     // Two of three voters are dead: the error of a write says the same as the status.
     let others: Vec<usize> = (0..3).filter(|at| *at != home).collect();
+    cluster.use_stale_reads();
     others.iter().for_each(|at| cluster.kill_daemon(*at));
     let refused = cluster.cli(home, &["tenant", "create", "lost"]);
     assert!(matches!(refused.code, 6 | 7), "{refused:?}");
@@ -65,10 +62,9 @@ fn what_should_run_and_does_not_is_told_by_every_node_until_all_is_well() {
     cluster.form();
     cluster.pack(0);
     cluster.create(0, "pinned", &["--node", "n4"], IDLE);
-    let limit = Duration::from_secs(60);
     let tells = |cluster: &Cluster, asked: usize, words: &[&str]| {
         let what = format!("n{} tells {words:?}", asked + 1);
-        poll::until(&what, limit, || {
+        poll::until(&what, || {
             let all = unwell(cluster, asked)?;
             words.iter().all(|words| all.iter().any(|trouble| trouble.contains(words))).then_some(())
         });
@@ -94,12 +90,25 @@ fn what_should_run_and_does_not_is_told_by_every_node_until_all_is_well() {
         let is_it = |line: &&str| line.contains(kind) && line.contains("machine pinned: its node n4 was removed");
         events.lines().filter(is_it).count()
     };
-    poll::until("its beginning is an event", limit, || (told(&cluster, "not well: ") > 0).then_some(()));
+    poll::until("its beginning is an event", || (told(&cluster, "not well: ") > 0).then_some(()));
     cluster.cli(0, &["machine", "update", "pinned", "--node", "none"]).ok();
     cluster.cli(0, &["machine", "delete", "hog", "--yes", "--wait"]).ok();
     for asked in 0..3 {
-        poll::until("all is well", limit, || unwell(&cluster, asked)?.is_empty().then_some(()));
+        poll::until("all is well", || unwell(&cluster, asked)?.is_empty().then_some(()));
     }
-    poll::until("its end is an event", limit, || (told(&cluster, "over: ") > 0).then_some(()));
+    poll::until("its end is an event", || (told(&cluster, "over: ") > 0).then_some(()));
     assert_eq!((told(&cluster, "not well: "), told(&cluster, "over: ")), (1, 1));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn overload_is_reported_until_the_load_drops() {
+    let mut cluster = Cluster::of(1, "load");
+    assert_eq!(unwell(&cluster, 0), Some(Vec::new()));
+    cluster.set_load(0, 8);
+    poll::until("the overload is reported", || {
+        unwell(&cluster, 0)?.into_iter().find(|alert| alert.contains("overloaded: 8.0"))
+    });
+    cluster.set_load(0, 0);
+    poll::until("the alert is resolved", || unwell(&cluster, 0)?.is_empty().then_some(()));
 }

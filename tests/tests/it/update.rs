@@ -4,13 +4,11 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::Duration;
 
 use serde_json::Value;
 use smartnode_tests::machines::{is_running, owner, pid};
 use smartnode_tests::{Cluster, poll};
 
-const SOON: Duration = Duration::from_secs(10);
 /// A script that records each run on its disk.
 const NOTES: &str = "echo run $COLOUR >> /runs; while :; do sleep 1; done";
 
@@ -41,10 +39,10 @@ fn a_machine_changes_while_it_runs_or_by_one_restart() {
     // Memory and CPU limits: they apply to the running process, through whichever node they were changed.
     update(1 - home, &["--memory", "128m", "--burst-memory", "512m", "--burst-cpu", "1.5"]).ok();
     let given = (512 << 20).to_string();
-    poll::until("it has its memory", SOON, || {
+    poll::until("it has its memory", || {
         control(&id, ["memory.max", "memory", "memory.limit_in_bytes"]).filter(|bytes| *bytes == given)
     });
-    poll::until("it has its cores", SOON, || {
+    poll::until("it has its cores", || {
         control(&id, ["cpu.max", "cpu", "cpu.cfs_quota_us"]).filter(|quota| quota.starts_with("150000"))
     });
     let changed = cluster.inspect(home, "web").unwrap();
@@ -57,17 +55,17 @@ fn a_machine_changes_while_it_runs_or_by_one_restart() {
     assert!(rehearsed.stderr.contains("env by a restart"), "{rehearsed:?}");
     assert_eq!(runs(&cluster), "run blue\n");
     update(0, &["-e", "COLOUR=red", "--wait"]).ok();
-    poll::until("it has restarted", SOON, || (runs(&cluster) == "run blue\nrun red\n").then_some(()));
+    poll::until("it has restarted", || (runs(&cluster) == "run blue\nrun red\n").then_some(()));
 
     // Two updates at once, through two nodes: both take effect.
     let both = [(0, "ONE=1"), (1, "TWO=2")].map(|(at, variable)| {
-        let mut client = cluster.lab.client(at, &["machine", "update", "web", "-e", variable]);
+        let mut client = cluster.client(at, &["machine", "update", "web", "-e", variable]);
         client.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap()
     });
     for mut client in both {
         assert!(client.wait().unwrap().success());
     }
-    let (seen, _) = cluster.wait_machine(0, "web", "has both", SOON, |machine| {
+    let (seen, _) = cluster.wait_machine(0, "web", "has both", |machine| {
         is_running(machine) && machine["spec"]["env"]["ONE"] == "1" && machine["spec"]["env"]["TWO"] == "2"
     });
     assert_eq!(seen["spec"]["env"]["COLOUR"], "red");

@@ -7,12 +7,8 @@ use std::time::Duration;
 
 use smartnode_lab::processes;
 use smartnode_tests::machines::{BEAT, COUNT, IDLE, IMAGE, is_running, owner, pid};
+use smartnode_tests::shared::SharedCluster;
 use smartnode_tests::{Cluster, poll};
-
-/// Time-out for two rounds of garbage collection and the grace period of images.
-const CLEANED: Duration = Duration::from_secs(90);
-/// Time-out for confirming a node's death and running its machines on another one.
-const FAILOVER: Duration = Duration::from_secs(45);
 
 /// Files below a directory of a node's image store.
 fn files(directory: &Path) -> Vec<PathBuf> {
@@ -65,13 +61,13 @@ fn what_a_crash_left_of_a_machine_is_removed() {
     cluster.start(0);
     cluster.wait_ready(0);
     // The machine is still desired to run. Its next start finds and removes the frozen group of the last one.
-    let (again, _) = cluster.wait_machine(0, "m", "runs again", CLEANED, |machine| {
+    let (again, _) = cluster.wait_machine(0, "m", "runs again", |machine| {
         is_running(machine) && pid(machine).is_some_and(|pid| pid.to_string() != inside)
     });
     assert_eq!(again["status"]["restarts"], 0, "no start was in vain: {again}");
-    poll::until("its mounts are gone with its processes", CLEANED, || (!lives(&namespace)).then_some(()));
+    poll::until("its mounts are gone with its processes", || (!lives(&namespace)).then_some(()));
     cluster.cli(0, &["machine", "delete", "m", "--yes", "--wait"]).ok();
-    poll::until("its control group is gone", CLEANED, || freezer(&id).is_none().then_some(()));
+    poll::until("its control group is gone", || freezer(&id).is_none().then_some(()));
 }
 
 #[test]
@@ -86,7 +82,7 @@ fn a_deleted_image_is_gone_from_every_disk_and_one_in_use_stays() {
     let count = |what: &str| -> Vec<usize> {
         images.iter().map(|images| fs::read_dir(images.join(what)).map_or(0, Iterator::count)).collect()
     };
-    poll::until("each node has both", FAILOVER, || (count("manifests") == [2, 2, 2]).then_some(()));
+    poll::until("each node has both", || (count("manifests") == [2, 2, 2]).then_some(()));
     let chunks = |at: usize| files(&images[at].join("chunks")).len();
     let before: Vec<usize> = (0..3).map(chunks).collect();
     // A daemon that has just started still knows the images of its machines.
@@ -94,17 +90,17 @@ fn a_deleted_image_is_gone_from_every_disk_and_one_in_use_stays() {
     cluster.start(home);
     cluster.wait_ready(home);
     cluster.cli(home, &["image", "delete", "other", "--yes"]).ok();
-    poll::until("one image is left", CLEANED, || (count("manifests") == [1, 1, 1]).then_some(()));
-    poll::until("its chunks are gone", CLEANED, || (0..3).all(|at| chunks(at) < before[at]).then_some(()));
-    poll::until("its files are gone", CLEANED, || count("rootfs").iter().all(|n| *n <= 1).then_some(()));
-    let (after, _) = cluster.wait_on(home, "m", home, Duration::from_secs(10));
+    poll::until("one image is left", || (count("manifests") == [1, 1, 1]).then_some(()));
+    poll::until("its chunks are gone", || (0..3).all(|at| chunks(at) < before[at]).then_some(()));
+    poll::until("its files are gone", || count("rootfs").iter().all(|n| *n <= 1).then_some(()));
+    let (after, _) = cluster.wait_on(home, "m", home);
     assert_eq!(pid(&after), pid(&made));
     cluster.cli(0, &["machine", "restart", "m", "--wait"]).ok();
     assert_eq!(cluster.exec(0, "m", &["/bin/cat", "/kept"]).ok().stdout, "kept\n");
 
     cluster.cli(0, &["machine", "delete", "m", "--yes", "--wait"]).ok();
     cluster.cli(0, &["image", "delete", IMAGE, "--yes"]).ok();
-    poll::until("nothing is left", CLEANED, || (0..3).all(|at| chunks(at) == 0).then_some(()));
+    poll::until("nothing is left", || (0..3).all(|at| chunks(at) == 0).then_some(()));
     assert_eq!((count("manifests"), count("rootfs")), (vec![0; 3], vec![0; 3]));
 }
 
@@ -116,8 +112,9 @@ fn an_exclusive_machine_beats_on_over_an_announced_stop() {
     let made = cluster.create(0, "m", &["--exclusive"], BEAT);
     let (id, home) = (made["id"].as_str().unwrap().to_owned(), owner(&made).unwrap());
     let other = cluster.other_than(&[home]);
-    poll::until("it beats", Duration::from_secs(10), || (cluster.beats(home, &id).len() > 5).then_some(()));
-    cluster.cli(home, &["stop"]).ok();
+    poll::until("it beats", || (cluster.beats(home, &id).len() > 5).then_some(()));
+    // Far longer than the deadline, so that no wait below succeeds because the absence expired.
+    cluster.cli(home, &["stop", "--absence", "30m"]).ok();
     assert_eq!(cluster.wait_ended(home), 0);
     poll::stays("it keeps its place", Duration::from_secs(12), || {
         cluster.inspect(other, "m").is_none_or(|machine| owner(&machine) == Some(home))
@@ -128,10 +125,10 @@ fn an_exclusive_machine_beats_on_over_an_announced_stop() {
         let node = cluster.cli(home, &["node", "inspect", &format!("n{}", home + 1), "-o", "json"]);
         node.code != 0 || node.stdout.contains("absent_until_ms")
     };
-    poll::until("the absence is ended", Duration::from_secs(20), || (!absent(&cluster)).then_some(()));
+    poll::until("the absence is ended", || (!absent(&cluster)).then_some(()));
     let count = cluster.beats(home, &id).len();
-    poll::until("it beats on", Duration::from_secs(10), || (cluster.beats(home, &id).len() > count + 20).then_some(()));
-    let (after, _) = cluster.wait_on(home, "m", home, Duration::from_secs(10));
+    poll::until("it beats on", || (cluster.beats(home, &id).len() > count + 20).then_some(()));
+    let (after, _) = cluster.wait_on(home, "m", home);
     assert_eq!((pid(&after), &after["placement"]["epoch"]), (pid(&made), &made["placement"]["epoch"]), "{after}");
     let beats = cluster.beats(home, &id);
     let gap = beats.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
@@ -140,9 +137,9 @@ fn an_exclusive_machine_beats_on_over_an_announced_stop() {
     // Now it only has its lease. When it is cut off, it is frozen as early as any other machine, long before the
     // announced absence would have ended.
     cluster.isolate(home);
-    let (next, took) = cluster.wait_elsewhere(other, "m", home, FAILOVER);
+    let (next, took) = cluster.wait_elsewhere(other, "m", home);
     eprintln!("runs elsewhere after {took:?}");
-    poll::until("it beats there", Duration::from_secs(10), || (cluster.beats(next, &id).len() > 5).then_some(()));
+    poll::until("it beats there", || (cluster.beats(next, &id).len() > 5).then_some(()));
     let (last, first) = (*cluster.beats(home, &id).last().unwrap(), cluster.beats(next, &id)[0]);
     assert!(last < first, "the old owner beat at {last}, the new one from {first} on (hundredths of a second)");
 }
@@ -155,12 +152,12 @@ fn an_absence_that_runs_out_freezes_the_machine_before_another_node_starts_it() 
     let made = cluster.create(0, "m", &["--exclusive"], BEAT);
     let (id, home) = (made["id"].as_str().unwrap().to_owned(), owner(&made).unwrap());
     let other = cluster.other_than(&[home]);
-    poll::until("it beats", Duration::from_secs(10), || (cluster.beats(home, &id).len() > 5).then_some(()));
+    poll::until("it beats", || (cluster.beats(home, &id).len() > 5).then_some(()));
     cluster.cli(home, &["stop", "--absence", "15s"]).ok();
     assert_eq!(cluster.wait_ended(home), 0);
     let stopped = *cluster.beats(home, &id).last().unwrap();
-    let (next, _) = cluster.wait_elsewhere(other, "m", home, FAILOVER);
-    poll::until("it beats there", Duration::from_secs(10), || (cluster.beats(next, &id).len() > 5).then_some(()));
+    let (next, _) = cluster.wait_elsewhere(other, "m", home);
+    poll::until("it beats there", || (cluster.beats(next, &id).len() > 5).then_some(()));
     let (last, first) = (*cluster.beats(home, &id).last().unwrap(), cluster.beats(next, &id)[0]);
     assert!(last < first, "the old owner beat at {last}, the new one from {first} on (hundredths of a second)");
     assert!(last - stopped > 1_000, "it beat for {} hundredths of a second of an absence of 15 s", last - stopped);
@@ -173,18 +170,18 @@ fn an_absence_that_runs_out_freezes_the_machine_before_another_node_starts_it() 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_stopped_machine_is_moved_with_its_disk() {
-    let cluster = Cluster::of(3, "still");
+    let cluster = SharedCluster::attach();
     cluster.pack(0);
     let made = cluster.create(0, "count", &[], COUNT);
     let from = owner(&made).unwrap();
     let to = cluster.other_than(&[from]);
-    poll::until("it counts", Duration::from_secs(10), || (cluster.counted(0, "count").len() > 5).then_some(()));
+    poll::until("it counts", || (cluster.counted(0, "count").len() > 5).then_some(()));
     cluster.cli(0, &["machine", "stop", "count", "--wait"]).ok();
     let disk = |at: usize| cluster.lab.host(at).data_dir.join("machines").join(made["id"].as_str().unwrap());
     let last = fs::read_to_string(disk(from).join("upper/count")).unwrap().lines().count() as u64;
     cluster.cli(0, &["machine", "move", "count", "--to", &format!("n{}", to + 1), "--wait"]).ok();
-    poll::until("the source has cleaned up", Duration::from_secs(20), || (!disk(from).exists()).then_some(()));
-    poll::until("nothing is staged", CLEANED, || {
+    poll::until("the source has cleaned up", || (!disk(from).exists()).then_some(()));
+    poll::until("nothing is staged", || {
         let staged = fs::read_dir(cluster.lab.host(to).data_dir.join("staging")).map_or(0, Iterator::count);
         (staged == 0).then_some(())
     });
@@ -201,9 +198,9 @@ fn a_machine_that_loses_its_supervisor_again_and_again_is_started_with_patience(
     cluster.pack(0);
     let made = cluster.create(0, "m", &[], IDLE);
     let directory = cluster.lab.host(0).data_dir.join("machines").join(made["id"].as_str().unwrap());
-    let limit = Duration::from_secs(20);
     for attempt in 1..=5u64 {
-        let (before, _) = cluster.wait_machine(0, "m", "runs", limit, is_running);
+        let (before, _) = cluster.wait_machine(0, "m", "runs", is_running);
+        let killed = std::time::Instant::now();
         processes::supervisors_of(&directory).into_iter().for_each(processes::kill);
         if attempt == 5 {
             // The delay starts at 100 ms and doubles each time, to 1.6 s. Meanwhile the status shows the reason.
@@ -211,14 +208,15 @@ fn a_machine_that_loses_its_supervisor_again_and_again_is_started_with_patience(
                 let why = machine["status"]["reason"].as_str().unwrap_or_default();
                 machine["status"]["state"] == "restarting" && why.contains("killed") && why.contains("attempt 5 in")
             };
-            cluster.wait_machine(0, "m", "says when it is started", limit, next);
+            cluster.wait_machine(0, "m", "says when it is started", next);
         }
         let again = |machine: &serde_json::Value| is_running(machine) && pid(machine) != pid(&before);
-        let (machine, took) = cluster.wait_machine(0, "m", "runs again", limit, again);
+        let (machine, _) = cluster.wait_machine(0, "m", "runs again", again);
+        let took = killed.elapsed();
         assert_eq!(machine["status"]["restarts"].as_u64(), Some(attempt), "{machine}");
         assert!(attempt < 5 || took > Duration::from_millis(900), "the start {attempt} came after {took:?}");
     }
     // A machine that waits for its next start can be deleted.
     processes::supervisors_of(&directory).into_iter().for_each(processes::kill);
-    cluster.cli(0, &["machine", "delete", "m", "--yes", "--wait", "--timeout", "5s"]).ok();
+    cluster.cli(0, &["machine", "delete", "m", "--yes", "--wait"]).ok();
 }

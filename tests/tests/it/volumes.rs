@@ -2,7 +2,6 @@
 #![expect(clippy::disallowed_methods, reason = "plays a disk that was replaced: removes files of a node")]
 
 use std::fs;
-use std::time::Duration;
 
 use serde_json::Value;
 use smartnode_tests::machines::{IDLE, owner};
@@ -11,11 +10,6 @@ use smartnode_tests::{Cluster, http, poll};
 /// A script that counts on the volume like a database: each number is on the disk before the next one is written.
 const WRITE: &str = "n=0; [ -f /data/count ] && while read line; do n=$line; done < /data/count; \
      while :; do n=$((n+1)); echo $n | dd of=/data/count oflag=append conv=notrunc,fsync 2>/dev/null; sleep 0.05; done";
-
-/// Time-out for confirming a node's death and running its machines on another one.
-const FAILOVER: Duration = Duration::from_secs(45);
-/// Time-out for a change of the volume.
-const SETTLED: Duration = Duration::from_secs(30);
 
 /// Number of lines on the volume. Asserts that no number is missing or repeated.
 fn counted(cluster: &Cluster, at: usize) -> u64 {
@@ -69,9 +63,9 @@ fn a_machine_finds_its_volume_wherever_it_goes() {
     let planned = cluster.cli(0, &["machine", "move", "db", "--to", &to, "--dry-run", "-o", "json"]).ok().json();
     assert!(planned["moves"][0]["transfer_bytes"].as_u64() > Some(1 << 17), "with its volume: {planned}");
     cluster.cli(0, &["machine", "move", "db", "--to", &to, "--wait"]).ok();
-    cluster.wait_on(0, "db", next, FAILOVER);
+    cluster.wait_on(0, "db", next);
     assert!(counted(&cluster, 0) >= before, "it moved with all of its volume");
-    cluster.wait_on(0, "reader", next, FAILOVER);
+    cluster.wait_on(0, "reader", next);
     assert!(seen_by(&cluster, 0, "reader") >= before);
     cluster.cli(0, &["machine", "delete", "reader", "--yes", "--wait"]).ok();
 
@@ -85,10 +79,10 @@ fn a_machine_finds_its_volume_wherever_it_goes() {
     cluster.saved(asked, "own-disk");
     let holder = cluster.saved(asked, "data");
     cluster.kill_host(next);
-    let (found, _) = cluster.wait_elsewhere(asked, "db", next, FAILOVER);
+    let (found, _) = cluster.wait_elsewhere(asked, "db", next);
     assert_eq!(format!("n{}", found + 1), holder, "it goes where the copy is");
     assert!(counted(&cluster, asked) >= least);
-    cluster.wait_elsewhere(asked, "own", next, FAILOVER);
+    cluster.wait_elsewhere(asked, "own", next);
     assert_eq!(cluster.exec(asked, "own", &["/bin/cat", "/word"]).ok().stdout, "kept\n");
 
     // The same if a live node has lost the volume. The machine takes its own disk along.
@@ -99,20 +93,20 @@ fn a_machine_finds_its_volume_wherever_it_goes() {
     let volumes = cluster.lab.host(found).data_dir.join("volumes");
     fs::remove_dir_all(volumes.join(volume["id"].as_str().unwrap())).unwrap();
     cluster.cli(asked, &["machine", "restart", "db"]).ok();
-    cluster.wait_elsewhere(asked, "db", found, FAILOVER);
+    cluster.wait_elsewhere(asked, "db", found);
     assert!(counted(&cluster, asked) >= least);
     assert_eq!(cluster.exec(asked, "db", &["/bin/cat", "/word"]).ok().stdout, "kept\n");
-    poll::until("the ages of all copies are told", SETTLED, || {
+    poll::until("the ages of all copies are told", || {
         let events = cluster.cli(asked, &["events"]).ok().stdout;
         (events.matches("volume-from-copy").count() >= 3).then_some(())
     });
 
     // The death of a node does not empty a volume that its machine got later, either.
     let both = r#"volumes=["data:/data","more:/more"]"#;
-    poll::until("its move is settled, and it gets another volume", SETTLED, || {
+    poll::until("its move is settled, and it gets another volume", || {
         (cluster.cli(asked, &["machine", "update", "db", "--set", both]).code == 0).then_some(())
     });
-    poll::until("the further volume is there for good", SETTLED, || {
+    poll::until("the further volume is there for good", || {
         let volume: Value = cluster.get(asked, "/v1/tenants/default/volumes/more")?;
         (volume["ready"] == true && volume["node"].is_string()).then_some(())
     });

@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use std::process::Stdio;
 use std::time::Duration;
 
-use smartnode_tests::reaching::{PATIENCE, becomes};
+use smartnode_tests::reaching::becomes;
 use smartnode_tests::routers::Nat;
 use smartnode_tests::tenants::words;
 use smartnode_tests::vpn::setting;
@@ -27,7 +27,7 @@ fn look_up(cluster: &Cluster, server: &str, name: &str) -> String {
         let length = socket.recv(&mut answer).ok().filter(|length| *length > question.len())?;
         Some(std::net::Ipv4Addr::from(*answer[..length].last_chunk::<4>()?).to_string())
     };
-    poll::until(&format!("{name} has an address"), PATIENCE, ask).0
+    poll::until(&format!("{name} has an address"), ask).0
 }
 
 #[test]

@@ -28,6 +28,8 @@ fn replaced(cluster: &Cluster, times: usize) {
 fn what_a_command_says_is_so_when_it_ends() {
     let mut cluster = Cluster::of(4, "waits");
     cluster.pack(0);
+    // A read barrier would hide a command that returns too early.
+    cluster.use_stale_reads();
     replaced(&cluster, 20);
 
     // Another program uses the port, on a host that is neither that of the machine nor the one that gets the request.

@@ -1,10 +1,9 @@
 //! Two hosts and a witness survive the loss of one host.
 #![expect(clippy::disallowed_methods, reason = "reads the files of real nodes")]
 
+use smartnode_tests::Cluster;
 use smartnode_tests::machines::{IDLE, owner};
-use smartnode_tests::reaching::PATIENCE;
 use smartnode_tests::tenants::words;
-use smartnode_tests::{Cluster, poll};
 
 /// The beginning of an Ed25519 key in PKCS #8, after its length and version.
 const PRIVATE_KEY: &[u8] = &[0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
@@ -21,11 +20,7 @@ fn two_hosts_with_a_witness_go_on_without_either_and_it_knows_no_secret() {
     let made = cluster.say("token create --role witness -o json").json();
     cluster.join(2, made["token"].as_str().expect("a token"));
     cluster.wait_tolerance(0);
-    poll::until("all nodes say that all is well, but for this host's load", PATIENCE, || {
-        let status = cluster.get(0, "/v1/status")?;
-        let is_well = status["unwell"].as_array()?.iter().all(|trouble| trouble["code"] == "overload");
-        (is_well && status["unreachable"].as_array()?.is_empty()).then_some(())
-    });
+    cluster.say("status --check --wait");
     assert_eq!(cluster.say("node inspect n3 -o json").json()["role"], "witness");
     cluster.say("node uncordon n3");
     cluster.pack(0);
@@ -36,7 +31,7 @@ fn two_hosts_with_a_witness_go_on_without_either_and_it_knows_no_secret() {
     for turn in 0..2 {
         cluster.kill_host(lost);
         let left = 1 - lost;
-        cluster.wait_on(left, "db", left, PATIENCE);
+        cluster.wait_on(left, "db", left);
         cluster.cli(left, &["tenant", "create", &format!("t{turn}")]).ok();
         cluster.start(lost);
         cluster.wait_ready(lost);
@@ -55,7 +50,7 @@ fn two_hosts_with_a_witness_go_on_without_either_and_it_knows_no_secret() {
     for secret in [b"correct-horse", PRIVATE_KEY] {
         assert!(has(0, secret) && !has(2, secret), "{secret:?}");
     }
-    cluster.cli(2, &words("token create")).expect_failure("");
+    cluster.cli_stale(2, &words("token create")).expect_failure("");
     cluster.say("node remove n3 --yes");
     cluster.say("tenant create alone");
 }

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 
 use serde_json::json;
-use smartnode_tests::browser::{Browser, PATIENCE};
+use smartnode_tests::browser::Browser;
 use smartnode_tests::machines::{IDLE, IMAGE, owner};
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, Reply, poll, smartnode};
@@ -202,5 +202,5 @@ fn a_laptop_opens_the_console_of_its_tenant_and_a_worker_serves_none() {
     cluster.wait_ready(1);
     cluster.cli(1, &["ui"]).expect(4, &["serves no console"]);
     let page = || cluster.run_on(1, "curl", &["-s", "--noproxy", "*", "http://127.0.0.1:7421/"]).stdout;
-    poll::until("the worker refuses", PATIENCE, || page().contains("serves no console").then_some(()));
+    poll::until("the worker refuses", || page().contains("serves no console").then_some(()));
 }

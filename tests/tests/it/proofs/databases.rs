@@ -9,7 +9,7 @@ mod redis;
 
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use serde_json::Value;
 use smartnode_tests::machines::owner;
@@ -19,8 +19,6 @@ const MOVES: usize = 20;
 const DEATHS: usize = 5;
 /// Number of writes that a client must complete before the next step.
 const WRITES_MIN: u64 = 50;
-/// Time-out that allows for confirming a node's death, the end of its leases, and the database's recovery.
-const PATIENCE: Duration = Duration::from_secs(90);
 /// The cluster's time may be ahead of the clock by this much.
 const GRAIN_MS: u64 = 5;
 
@@ -62,13 +60,13 @@ fn copied(cluster: &Cluster, at: usize, after: u64) -> u64 {
         let copies = volume["copies"].as_array()?.iter().filter(|copy| copy["complete"] == true);
         copies.filter_map(|copy| copy["as_of_ms"].as_u64()).max().filter(|moment| *moment > after)
     };
-    poll::until("the volume has a younger copy", PATIENCE, look).0
+    poll::until("the volume has a younger copy", look).0
 }
 
 /// Starts clients, and waits until they write.
 fn begin(cluster: &Cluster, database: &dyn Database, at: usize, run: u32) -> JoinHandle<Vec<Receipt>> {
     let writing = database.write(cluster, at, run);
-    poll::until("clients write", PATIENCE, || {
+    poll::until("clients write", || {
         let written = database.written(cluster, at)?;
         (written.get(&(run, 0)).copied() >= Some(WRITES_MIN)).then_some(())
     });
@@ -89,7 +87,7 @@ fn expect(
         let last = least.entry(receipt.client).or_default();
         *last = receipt.write.max(*last);
     }
-    let (has, _) = poll::until("the database answers", PATIENCE, || database.written(cluster, at));
+    let (has, _) = poll::until("the database answers", || database.written(cluster, at));
     for (client, last) in least {
         let found = has.get(&client).copied().unwrap_or_default();
         assert!(found >= last, "write {last} of client {client:?} was acknowledged, and the last one there is {found}");
@@ -120,7 +118,7 @@ fn outlives_moves_and_deaths(tag: &str, database: &dyn Database) {
         cluster.kill_host(dead);
         let killed_ms = now_ms();
         let receipts = writing.join().expect("clients end with their connections");
-        let (next, took) = cluster.wait_elsewhere(at, "db", dead, PATIENCE);
+        let (next, took) = cluster.wait_elsewhere(at, "db", dead);
         has = expect(&cluster, database, at, has, &receipts, moment.saturating_sub(GRAIN_MS));
         let old = killed_ms.saturating_sub(moment);
         eprintln!("n{} is dead: on n{} after {took:.1?}, with a copy of {old} ms before", dead + 1, next + 1);

@@ -4,6 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
+use fabric::testing::scaled;
 use smartnode_tests::guests::{BOOT, tiny};
 use smartnode_tests::machines::owner;
 use smartnode_tests::project::root;
@@ -45,7 +46,7 @@ fn a_cloud_image_boots_serves_moves_live_and_outlives_its_host() {
     let serves = |cluster: &Cluster, at: usize| {
         let page = || (cluster.fetch_on(at, "http://127.0.0.1:8080/") == "made by cloud-init").then_some(());
         let log = || cluster.cli(at, &words("machine logs web --tail 60")).stdout;
-        eprintln!("it serves after {:.0?}", poll::until_every(Duration::from_secs(2), FIRST_BOOT, page, log).1);
+        eprintln!("it serves after {:.0?}", poll::until_every(Duration::from_secs(2), scaled(FIRST_BOOT), page, log).1);
     };
     let ssh = |cluster: &Cluster, at: usize, line: &str| {
         let options = format!("-F none -i {key} -o NoHostAuthenticationForLocalhost=yes -p 2222 debian@127.0.0.1");
@@ -68,11 +69,11 @@ fn a_cloud_image_boots_serves_moves_live_and_outlives_its_host() {
 
     let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     let copied = || cluster.get(0, "/v1/tenants/default/volumes/web-disk")?["copies"][0]["as_of_ms"].as_u64();
-    poll::until("it has a younger copy", FIRST_BOOT, || copied().filter(|moment| *moment > now_ms));
+    poll::within("it has a younger copy", scaled(FIRST_BOOT), || copied().filter(|moment| *moment > now_ms));
     cluster.kill_host(next);
-    cluster.wait_elsewhere(home, "web", next, BOOT);
+    cluster.wait_elsewhere(home, "web", next);
     serves(&cluster, home);
-    poll::until("its ssh server is up", BOOT, || {
+    poll::within("its ssh server is up", scaled(BOOT), || {
         cluster.in_guest(home, "web", "systemctl is-active ssh").find("active")
     });
     assert_eq!(ssh(&cluster, home, "cat note"), "moved\n");

@@ -2,14 +2,11 @@
 #![expect(clippy::disallowed_methods, reason = "reads a page, and writes a compose file")]
 
 use std::path::Path;
-use std::time::Duration;
 
 use smartnode_tests::registry::Registry;
 use smartnode_tests::{Cluster, poll};
 
 use super::programs;
-
-const PATIENCE: Duration = Duration::from_secs(90);
 
 /// The compose file in that page.
 fn example() -> String {
@@ -38,17 +35,15 @@ fn a_database_that_replicates_loses_nothing_with_its_node() {
     std::fs::write(&file, text.replace("postgres:17", "http://127.0.0.1:5000/postgres:1")).expect("a file");
     cluster.cli(0, &["up", "--file", file.to_str().expect("a text"), "--wait", "--timeout", "10m"]).ok();
     drop(registry);
-    poll::until("a write is on both", PATIENCE, || {
-        sql(&cluster, 2, 5432, "CREATE TABLE IF NOT EXISTS written (n int)")
-    });
+    poll::until("a write is on both", || sql(&cluster, 2, 5432, "CREATE TABLE IF NOT EXISTS written (n int)"));
     let mut written = 0;
     while written < 200 {
         written += 1;
         sql(&cluster, 2, 5432, &format!("INSERT INTO written VALUES ({written})")).expect("it is acknowledged");
     }
     cluster.kill_host(0);
-    poll::until("the standby takes over", PATIENCE, || sql(&cluster, 2, 5433, "SELECT pg_promote()"));
+    poll::until("the standby takes over", || sql(&cluster, 2, 5433, "SELECT pg_promote()"));
     let count = || sql(&cluster, 2, 5433, "SELECT count(*) FROM written WHERE NOT pg_is_in_recovery()");
-    let (there, _) = poll::until("it answers", PATIENCE, || count().filter(|count| count != "0"));
+    let (there, _) = poll::until("it answers", || count().filter(|count| count != "0"));
     assert_eq!(there, written.to_string());
 }

@@ -3,7 +3,6 @@
 #![expect(clippy::disallowed_methods, reason = "makes trees of files")]
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use smartnode_tests::machines::owner;
 use smartnode_tests::registry::Registry;
@@ -115,8 +114,6 @@ const PROGRAMS: [Program; 4] = [
 
 /// Time-out for fetching, unpacking and moving hundreds of megabytes.
 const PATIENCE: &str = "10m";
-/// Time-out for the first answer after a start.
-const ANSWERS: Duration = Duration::from_secs(60);
 
 /// The Debian that `scripts/setup images` creates beside the programs under test.
 fn debian() -> PathBuf {
@@ -151,7 +148,7 @@ fn answer(cluster: &Cluster, at: usize, program: &Program) -> String {
         let reply = cluster.run_on(at, "timeout", &[&["10"][..], program.ask].concat());
         (reply.code == 0).then(|| reply.stdout.trim().to_owned())
     };
-    poll::until(&format!("{} answers on n{}", program.name, at + 1), ANSWERS, ask).0
+    poll::until(&format!("{} answers on n{}", program.name, at + 1), ask).0
 }
 
 #[test]

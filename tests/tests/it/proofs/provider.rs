@@ -4,7 +4,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
-use smartnode_tests::browser::{Browser, PATIENCE};
+use smartnode_tests::browser::Browser;
 use smartnode_tests::project::root;
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, poll};
@@ -18,12 +18,15 @@ const CONSOLE: &str = "http://127.0.0.1:7421/";
 fn a_person_logs_in_at_a_real_provider() {
     let cluster = Cluster::of(1, "oidc");
     let mut provider = cluster.command_on(0, "node");
-    provider.arg(root().join("tests/tests/it/proofs/provider.mjs")).arg(root().join("target/tools/provider")).arg(CONSOLE);
+    provider
+        .arg(root().join("tests/tests/it/proofs/provider.mjs"))
+        .arg(root().join("target/tools/provider"))
+        .arg(CONSOLE);
     let provider = Server::start(&mut provider);
     let secret = cluster.path("secret").display().to_string();
     std::fs::write(&secret, "\u{feff}a secret+/\r\n").unwrap();
     let set = format!("sso set --issuer http://127.0.0.1:9000 --client-id lab --client-secret-file {secret}");
-    poll::until("the provider answers", PATIENCE, || (cluster.cli(0, &words(&set)).code == 0).then_some(()));
+    poll::until("the provider answers", || (cluster.cli(0, &words(&set)).code == 0).then_some(()));
     cluster.cli(0, &words("sso set --grant devs=member@default")).ok();
     assert!(!cluster.cli(0, &words("sso show")).ok().stdout.contains("a secret"));
 
@@ -35,7 +38,7 @@ fn a_person_logs_in_at_a_real_provider() {
     let left = browser.ask("JSON.stringify([location.href, localStorage, sessionStorage])").to_string();
     assert!(!left.contains("code=") && !left.contains("snapi") && !left.contains("verifier"), "{left}");
 
-    let mut login = cluster.lab.client(0, &["context", "login", CONSOLE, "--sso"]);
+    let mut login = cluster.client(0, &["context", "login", CONSOLE, "--sso"]);
     let mut login =
         login.env("XDG_CONFIG_HOME", cluster.path("home")).stderr(Stdio::piped()).spawn().expect("the CLI runs");
     let mut said = BufReader::new(login.stderr.take().unwrap()).lines().map(Result::unwrap);

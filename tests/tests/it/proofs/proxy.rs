@@ -6,6 +6,7 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+use fabric::testing::scaled;
 use serde_json::json;
 use smartnode_tests::{Cluster, poll, smartnode};
 
@@ -15,8 +16,8 @@ const CONFIGURATION: &str = "daemon off; master_process off; user root; pid /pid
            server { listen 80; location / { proxy_pass http://web; } } }";
 
 fn ask(door: SocketAddr) -> io::Result<()> {
-    let (mut stream, mut answer) = (TcpStream::connect_timeout(&door, Duration::from_secs(2))?, String::new());
-    stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+    let (mut stream, mut answer) = (TcpStream::connect_timeout(&door, scaled(Duration::from_secs(2)))?, String::new());
+    stream.set_read_timeout(Some(scaled(Duration::from_secs(10))))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     stream.read_to_string(&mut answer)?;
     if answer.starts_with("HTTP/1.1 200") { Ok(()) } else { Err(io::Error::other(answer)) }
@@ -41,7 +42,7 @@ fn a_service_behind_nginx_is_updated_twenty_times_under_requests() {
     let (up, door) = (["up", "--file", &path, "--wait"], SocketAddr::new(cluster.lab.host(0).address, 8080));
     write(0);
     cluster.cli(0, &up).ok();
-    cluster.in_network(None, || poll::until("it answers", Duration::from_secs(30), || ask(door).ok()));
+    cluster.in_network(None, || poll::until("it answers", || ask(door).ok()));
     for version in 1..=20 {
         write(version);
         cluster.unnoticed(&up, || ask(door)).expect(0, &["service site-web is changed"]);

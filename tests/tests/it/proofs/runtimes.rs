@@ -6,7 +6,6 @@ use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -44,7 +43,7 @@ fn answers(cluster: &Cluster, mut command: Command, port: u16, words: &str) {
     let _running = Running(command.stdin(Stdio::null()).process_group(0).spawn().expect("it starts"));
     let url = format!("http://127.0.0.1:{port}/");
     let answer = || cluster.run_on(0, "curl", &["-s", &url]).stdout;
-    poll::until(&format!("{command:?} answers"), Duration::from_secs(60), || (answer() == words).then_some(()));
+    poll::until(&format!("{command:?} answers"), || (answer() == words).then_some(()));
 }
 
 #[test]
@@ -62,7 +61,7 @@ fn an_app_answers_the_same_in_other_runtimes() {
 
         let (program, port) = (runtime.program().unwrap(), port + 100);
         let path = format!("{}:{}", program.parent().unwrap().display(), std::env::var("PATH").unwrap());
-        let mut here = cluster.lab.client(0, &["app", "dev", "--listen", &port.to_string(), "--engine"]);
+        let mut here = cluster.client(0, &["app", "dev", "--listen", &port.to_string(), "--engine"]);
         here.arg(program.file_name().unwrap()).arg(&app.sources).env("PATH", path);
         answers(&cluster, here, port, "typed,data,kept");
     }

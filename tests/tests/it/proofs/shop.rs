@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde_json::Value;
 use smartnode_lab::customers::Customers;
@@ -14,8 +14,6 @@ use smartnode_tests::{Cluster, poll};
 /// Published ports of the proxy and of the database.
 const PORT: u16 = 8080;
 const DATABASE: u16 = 5432;
-/// Time-out for the recovery of all programs of a dead node.
-const PATIENCE: Duration = Duration::from_secs(90);
 const ALL: [usize; 3] = [0, 1, 2];
 
 /// A proxy that forwards each request to one of the web servers, as soon as one accepts it. Plain Perl, without any
@@ -69,7 +67,7 @@ const WORK: &str = r#"
     done"#;
 
 fn serve(cluster: &Cluster, name: &str, image: &str, flags: &[&str], program: &[&str]) {
-    let head = ["service", "create", name, "--image", image, "--wait", "--timeout", "90s"];
+    let head = ["service", "create", name, "--image", image, "--wait"];
     cluster.cli(0, &[&head[..], flags, &["--"], program].concat()).ok();
 }
 
@@ -108,11 +106,11 @@ fn a_shop_stays_open_through_updates_moves_and_deaths() {
     deploy(&cluster);
     let doors = cluster.lab.hosts().iter().map(|host| SocketAddr::new(host.address, PORT)).collect();
     let customers = Customers::start(cluster.lab.switch(), doors).expect("root enters the network");
-    let told = |words| poll::until(words, PATIENCE, || customers.are_told(&ALL, words).then_some(()));
+    let told = |words| poll::until(words, || customers.are_told(&ALL, words).then_some(()));
     told("release 1");
 
     let begun = Instant::now();
-    let change = |words: &[&str]| cluster.cli(0, &[words, &["--wait", "--timeout", "120s"]].concat());
+    let change = |words: &[&str]| cluster.cli(0, &[words, &["--wait"]].concat());
     change(&["service", "scale", "web=4"]).ok();
     change(&["service", "update", "web", "-e", "RELEASE=2"]).ok();
     told("release 2");
@@ -122,19 +120,19 @@ fn a_shop_stays_open_through_updates_moves_and_deaths() {
     let met = customers.tally(begun, &ALL);
     assert!(met.failed == 0 && met.asked > 100, "{met:?}");
     let taken = customers.orders();
-    poll::until("every order is in the database", PATIENCE, || taken.is_subset(&orders(&cluster, 0)?).then_some(()));
+    poll::until("every order is in the database", || taken.is_subset(&orders(&cluster, 0)?).then_some(()));
     // The death of a node loses the writes after the last copy.
     cluster.saved(0, "data");
 
     for dead in ALL {
         let at = cluster.other_than(&[dead]);
-        poll::until("the database has a copy", PATIENCE, || {
+        poll::until("the database has a copy", || {
             let volume: Value = cluster.get(at, "/v1/tenants/default/volumes/data")?;
             volume["copies"].as_array()?.iter().any(|copy| copy["complete"] == true).then_some(())
         });
         cluster.kill_host(dead);
         let before = customers.orders();
-        poll::until("a new order gets into the database", PATIENCE, || {
+        poll::until("a new order gets into the database", || {
             let there = orders(&cluster, at)?;
             customers.orders().difference(&before).any(|order| there.contains(order)).then_some(())
         });

@@ -2,7 +2,6 @@
 #![expect(clippy::disallowed_methods, reason = "writes the configuration of servers, and reads what they have got")]
 
 use std::fs::{self, File};
-use std::time::Duration;
 
 use serde_json::Value;
 use smartnode_tests::machines::IDLE;
@@ -12,7 +11,6 @@ use smartnode_tests::{Cluster, poll};
 
 use super::server::Server;
 
-const SOON: Duration = Duration::from_secs(120);
 /// Debian's own, which has its libraries.
 const PYTHON: &str = "/usr/bin/python3";
 
@@ -27,7 +25,7 @@ fn serve(cluster: &Cluster, program: &str, line: &str, variables: &[(&str, Strin
 fn create(cluster: &Cluster, name: &str, rest: &str) {
     cluster.cli(0, &words(&format!("sink create {name} {rest}"))).ok();
     let out = || fs::read_to_string(cluster.path("out")).unwrap() + &cluster.cli(0, &["sink", "list"]).stdout;
-    poll::until_or(SOON, || (cluster.cli(0, &["sink", "test", name]).code == 0).then_some(()), out);
+    poll::until_or(|| (cluster.cli(0, &["sink", "test", name]).code == 0).then_some(()), out);
 }
 
 #[test]
@@ -87,6 +85,6 @@ fn alarms_come_by_mail_and_logs_reach_rsyslog() {
         "imtcp info talks stdout Größe ]\"\n",
         "imudp err smartnode unwell not well: machine bad",
     ] {
-        poll::until_or(SOON, || out().contains(line).then_some(()), || format!("{line} is in {}", out()));
+        poll::until_or(|| out().contains(line).then_some(()), || format!("{line} is in {}", out()));
     }
 }

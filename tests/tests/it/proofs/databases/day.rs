@@ -69,7 +69,7 @@ fn bucket(cluster: &Cluster) -> Server {
 
 /// Runs a command that uses the bucket.
 fn with_bucket(cluster: &Cluster, at: usize, server: &Server, words: &[&str]) -> Reply {
-    let mut command = cluster.lab.client(at, words);
+    let mut command = cluster.client(at, words);
     command.env("AWS_ACCESS_KEY_ID", ACCESS.0).env("AWS_SECRET_ACCESS_KEY", ACCESS.1).env("AWS_REGION", REGION);
     command.env("AWS_ENDPOINT_URL", &server.endpoint).env("SMARTNODE_BACKUP_KEY", cluster.path("key"));
     Reply::of(&command.stdin(Stdio::null()).output().expect("the CLI runs"))
@@ -102,7 +102,7 @@ fn a_database_goes_on_after_ten_deaths_among_damaged_copies_and_a_node_too_small
         let grown = cluster.cli(at, &["volume", "grow", "data", &format!("{size}MiB")]);
         cluster.kill_host(dead);
         let receipts = writing.join().expect("clients end with their connections");
-        let (next, took) = cluster.wait_elsewhere(at, "db", dead, PATIENCE);
+        let (next, took) = cluster.wait_elsewhere(at, "db", dead);
         has = expect(&cluster, &Postgres, at, has, &receipts, moment.saturating_sub(GRAIN_MS));
         assert_ne!(next, 3, "nothing of it fits there");
         eprintln!(

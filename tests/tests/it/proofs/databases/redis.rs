@@ -4,15 +4,13 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::process::Stdio;
 use std::thread::JoinHandle;
-use std::time::Duration;
 
+use fabric::testing::deadline;
 use smartnode_tests::{Cluster, poll};
 
-use super::{Database, PATIENCE, Receipt, Written, now_ms};
+use super::{Database, Receipt, Written, now_ms};
 
 const PORT: u16 = 6379;
-/// Time-out for an answer. A connection to a dead host ends sooner.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
 
 /// Redis that syncs each write to disk before it answers.
 pub struct Redis;
@@ -36,13 +34,13 @@ impl Database for Redis {
         let head = ["machine", "create", "db", "--image", "redis", "--network", "none", "--volume", "data:/data"];
         let serve = ["--", "/usr/bin/redis-server", "--dir", "/data", "--appendonly", "yes", "--appendfsync", "always"];
         cluster.cli(0, &[&head[..], &["--publish", "6379:6379", "--wait"], &serve].concat()).ok();
-        poll::until("Redis answers", PATIENCE, || self.written(cluster, 0));
+        poll::until("Redis answers", || self.written(cluster, 0));
     }
 
     fn write(&self, cluster: &Cluster, at: usize, run: u32) -> JoinHandle<Vec<Receipt>> {
         let connect = || TcpStream::connect((Ipv4Addr::LOCALHOST, PORT));
         let stream = cluster.in_network(Some(at), connect).expect("a published port");
-        stream.set_read_timeout(Some(ANSWER_MAX)).expect("a time-out");
+        stream.set_read_timeout(Some(deadline())).expect("a time-out");
         let mut load = cluster.command_on(at, "redis-benchmark");
         load.args(["-q", "-l", "-c", "4", "-t", "set", "-r", "100000", "-d", "100"]);
         let load = load.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
