@@ -351,6 +351,16 @@ pub struct MachineStatusV1 {
 /// Current version of a machine's status.
 pub type MachineStatus = MachineStatusV1;
 
+/// Reason of a machine that was stopped by a shutdown of its host. Released supervisors report exactly this text.
+pub const HOST_SHUT_DOWN: &str = "its host was shut down";
+/// Reason of a machine whose supervisor disappeared, as in a power cut. Released nodes report exactly this text.
+pub const SUPERVISOR_KILLED: &str = "its supervisor was killed, and the machine with it";
+
+/// Whether a status reason means that the host ended the run, so that the exit code is no failure of the workload.
+pub fn is_host_interruption(reason: &str) -> bool {
+    reason.starts_with(HOST_SHUT_DOWN) || reason.starts_with(SUPERVISOR_KILLED)
+}
+
 impl MachineStatusV1 {
     /// A status of which only the state is known.
     pub fn new(id: MachineId, epoch: u64, state: MachineState) -> Self {

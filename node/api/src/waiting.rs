@@ -135,7 +135,7 @@ pub fn machine(wanted: AwaitedState, seen: &One<MachineView>) -> Result<Option<S
         // It will not start again by itself. After a client has asked for another run, `ended` is none and an earlier
         // failure does not count: the machine is about to be started.
         AwaitedState::Running | AwaitedState::Ready
-            if view.record.ended.is_some() || (status.state == MachineState::Failed && !asked_since) =>
+            if view.record.ended.is_some() || (ready::has_failed(status, view.record.spec.restart) && !asked_since) =>
         {
             let code = status.exit_code.map(|code| format!(" (exit code {code})")).unwrap_or_default();
             let state = format!("{:?}", status.state).to_lowercase();

@@ -1,6 +1,6 @@
 //! Whether a machine that was started is ready. Pure.
 
-use fabric::model::{Health, MachineState, MachineStatus};
+use fabric::model::{Health, MachineState, MachineStatus, Restart, is_host_interruption};
 
 /// Readiness of the present run of a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,12 +23,22 @@ pub fn judge(status: &MachineStatus) -> Verdict {
         // A node of an earlier version does not report readiness, only that the machine runs.
         MachineState::Running if !tells => Verdict::Ready,
         MachineState::Running if status.details.health == Some(Health::Unhealthy) => Verdict::Fails(why()),
+        MachineState::Restarting if was_interrupted(status) => Verdict::Open,
         // The supervisor is alive and has seen the program end, so the program failed and not the host.
         MachineState::Running | MachineState::Restarting if tells && status.exit_code.is_some() => {
             Verdict::Fails(why())
         }
         _ => Verdict::Open,
     }
+}
+
+/// Whether a machine has failed for good. After a reboot, a machine is `Failed` until its node schedules the restart.
+pub fn has_failed(status: &MachineStatus, policy: Restart) -> bool {
+    status.state == MachineState::Failed && (policy == Restart::Never || !was_interrupted(status))
+}
+
+fn was_interrupted(status: &MachineStatus) -> bool {
+    status.reason.as_deref().is_some_and(is_host_interruption)
 }
 
 #[cfg(test)]
@@ -68,5 +78,23 @@ mod tests {
         let mut sick = status(MachineState::Running, Some(false), None);
         (sick.details.health, sick.reason) = (Some(Health::Unhealthy), Some("no answer".into()));
         assert_eq!(judge(&sick), Verdict::Fails("no answer".into()));
+    }
+
+    #[test]
+    fn a_restart_after_a_reboot_or_power_cut_is_not_a_crash() {
+        for (reason, is_crash) in [
+            ("its host was shut down", false),
+            ("its supervisor was killed, and the machine with it", false),
+            ("exited with code 143", true),
+        ] {
+            let mut down = status(MachineState::Failed, Some(false), Some(143));
+            down.reason = Some(reason.to_owned());
+            assert_eq!(has_failed(&down, Restart::Always), is_crash, "{reason}");
+            assert!(has_failed(&down, Restart::Never), "{reason}");
+
+            down.state = MachineState::Restarting;
+            down.reason = Some(format!("{reason}; attempt 1 now"));
+            assert_eq!(judge(&down) != Verdict::Open, is_crash, "{reason}");
+        }
     }
 }

@@ -301,6 +301,10 @@ pub async fn tell_troubles(job: &Job<'_>, machines: Vec<Machine>) {
                 job.say(format!("{name} is running, with a problem: {why}"));
                 continue;
             }
+            (MachineState::Restarting, Some(why), _) if fabric::model::is_host_interruption(&why) => {
+                job.say(format!("{name} is restarting: {why}"));
+                continue;
+            }
             (MachineState::Restarting, Some(why), _) => format!("{name} does not stay up: {why}"),
             (MachineState::Exited, _, Some(code)) if code != 0 => format!("{name} has ended with {code}"),
             _ => continue,

@@ -144,7 +144,12 @@ pub enum Ending {
 /// Whether a machine was started, and the cluster has found out that it does not get ready.
 fn does_not_work(machine: &ServiceMachine) -> bool {
     use MachineState::{Exited, Failed, Restarting, Running};
-    !machine.ready && machine.reason.is_some() && matches!(machine.state, Running | Restarting | Exited | Failed)
+    let is_resuming =
+        machine.state == Restarting && machine.reason.as_deref().is_some_and(fabric::model::is_host_interruption);
+    !machine.ready
+        && !is_resuming
+        && machine.reason.is_some()
+        && matches!(machine.state, Running | Restarting | Exited | Failed)
 }
 
 /// How far the update is that this `up` has begun. `before` is the state of the service's update when this `up` began.
@@ -323,6 +328,9 @@ mod tests {
         assert_eq!(ending(&service, Some(&before)), Ending::Open, "its machines are still watched");
         (service.machines[1].ready, service.machines[1].reason) = (false, Some("it ended with 3".into()));
         assert_eq!(ending(&service, Some(&before)), Ending::Stuck);
+        service.machines[1].state = MachineState::Restarting;
+        service.machines[1].reason = Some(fabric::model::HOST_SHUT_DOWN.into());
+        assert_eq!(ending(&service, Some(&before)), Ending::Open, "a reboot is not a crash");
         service.template = 2;
         service.machines[0].template = 2;
         assert_eq!(ending(&service, Some(&before)), Ending::Open);

@@ -476,8 +476,7 @@ pub fn launch_in(dir: &Path) -> Option<LaunchRecord> {
 
 /// A machine whose supervisor was killed.
 fn died(restarts: u32) -> StatusLine {
-    let mut line =
-        StatusLine::down(MachineState::Failed, Some("its supervisor was killed, and the machine with it".into()));
+    let mut line = StatusLine::down(MachineState::Failed, Some(fabric::model::SUPERVISOR_KILLED.into()));
     line.exit_code = Some(128 + libc::SIGKILL);
     line.restarts = restarts;
     line

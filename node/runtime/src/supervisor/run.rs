@@ -628,7 +628,7 @@ impl Supervisor {
     /// The machine has ended as requested. If its host was shut down, the restart policy decides whether it starts again.
     fn put_down(&mut self) {
         match self.host_ends {
-            true => self.fail("its host was shut down".into()),
+            true => self.fail(fabric::model::HOST_SHUT_DOWN.into()),
             false => self.status.state = MachineState::Stopped,
         }
     }
