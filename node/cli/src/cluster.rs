@@ -11,6 +11,7 @@ use smartnode_api::types::*;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
+use super::daemon_process::DaemonProcess;
 use super::flags::Output;
 use super::node::volumes;
 use super::output;
@@ -177,17 +178,20 @@ fn balancing_text(Balancing { after_ms, paused }: &Balancing) -> String {
     format!("automatic, once the nodes have been uneven for {after}{paused}")
 }
 
-/// Waits until the daemon no longer answers.
-async fn wait_until_gone(session: &mut Session) -> Result<()> {
+/// Waits until the daemon has exited. For a remote daemon, only the closing of its port can be observed.
+async fn wait_until_gone(session: &mut Session, process: Option<DaemonProcess>) -> Result<()> {
     let progress = Progress::new(session.global.quiet);
     let deadline = tokio::time::Instant::now() + session.global.timeout;
     loop {
         // Each attempt uses a new connection: an old one may outlive the listener.
         let mut client = session.client.another();
         client.timeout = Duration::from_secs(1);
+        let has_exited = process.is_none_or(DaemonProcess::has_exited);
         match client.get_text("/healthz").await {
             // The port closes first. Only when the process has ended may another daemon use its directory.
-            Err(failure) if failure.class == Class::Unreachable && session.daemon_has_ended() => return Ok(()),
+            Err(failure) if failure.class == Class::Unreachable && has_exited && session.daemon_has_ended() => {
+                return Ok(());
+            }
             _ => progress.say("the daemon is stopping"),
         }
         if tokio::time::Instant::now() >= deadline {
@@ -200,12 +204,13 @@ async fn wait_until_gone(session: &mut Session) -> Result<()> {
 
 /// `stop`.
 pub async fn stop(session: &mut Session, args: StopArgs) -> Result<()> {
+    let process = session.daemon_process().await;
     let body = StopNode { absence_ms: args.absence.as_millis() as u64 };
     session.write_only(Method::POST, "/v1/self/stop", &body).await?;
     if session.global.dry_run {
         return session.say_done("the daemon would stop; its machines would keep running");
     }
-    wait_until_gone(session).await?;
+    wait_until_gone(session, process).await?;
     session.say_done(&format!(
         "the daemon has stopped; its machines keep running. To keep them here, run smartnode start within {}",
         human::duration(args.absence)
@@ -267,6 +272,7 @@ pub async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> {
     let last = node.item.last_copies;
     crate::kept::tell_of_node(session, &node.item.name).await;
     session.confirm(&farewell(is_last, status.machines.total, &last, &args))?;
+    let process = session.daemon_process().await;
     let body = LeaveCluster { purge: args.purge, force: args.force };
     let operation: Operation = session.write(Method::POST, "/v1/self/leave", &body).await?;
     if session.global.dry_run {
@@ -277,7 +283,7 @@ pub async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> {
         Err(error) if error.exit == Exit::Unreachable && !session.answers().await => String::new(),
         left => ended_with(&left?),
     };
-    wait_until_gone(session).await?;
+    wait_until_gone(session, process).await?;
     if session.is_member() {
         let words = "the daemon has stopped, but this node is still a member of its cluster";
         return Err(CliError::new(Exit::Failed, words)

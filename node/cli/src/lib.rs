@@ -17,6 +17,7 @@ mod compose;
 mod context;
 mod copy;
 mod daemon;
+mod daemon_process;
 mod debug;
 pub mod demo;
 mod disk;

@@ -17,6 +17,7 @@ use smartnode_settings::config::{CA_FILE, LOCK_FILE, text};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::context::CAS_OF_THIS_HOST;
+use super::daemon_process::DaemonProcess;
 use super::flags::{Global, Output};
 use super::output;
 use super::progress::Progress;
@@ -163,6 +164,14 @@ impl Session {
                 }
                 Ok(())
             }
+        }
+    }
+
+    /// The daemon's process, if it runs on this host. A socket alone is no proof of that, since SSH can forward it.
+    pub async fn daemon_process(&self) -> Option<DaemonProcess> {
+        match self.client.address() {
+            Address::Unix(socket) if !self.daemon_has_ended() => DaemonProcess::listening_on(socket).await,
+            _ => None,
         }
     }
 

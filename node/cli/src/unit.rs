@@ -4,6 +4,7 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::{self, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use fabric::programs;
@@ -96,6 +97,19 @@ fn has_process(state: &[u8]) -> bool {
     !matches!(state.trim_ascii(), b"" | b"inactive" | b"failed" | b"unknown")
 }
 
+/// Polls the unit's state until it is no longer stopping, or until `timeout`. systemd registers the exit of a daemon
+/// slightly after `smartnode stop` or `smartnode leave` has returned.
+fn settled_state(timeout: Duration, mut query: impl FnMut() -> Vec<u8>) -> Vec<u8> {
+    let started = Instant::now();
+    loop {
+        let state = query();
+        if state.trim_ascii() != b"deactivating" || started.elapsed() >= timeout {
+            return state;
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
 /// Makes systemd reload its units, if there is systemd.
 fn reload(directory: &Path) {
     if !is_systemds(directory) {
@@ -162,8 +176,9 @@ fn install(global: &Global, directory: &Path) -> Result<(), CliError> {
 
 /// Refuses to remove the unit of a running daemon. Without the unit, systemd ignores the daemon's watchdog messages,
 /// and kills the daemon with all machines.
-fn refuse_while_used(directory: &Path) -> Result<(), CliError> {
-    if !is_systemds(directory) || !systemctl("is-active").is_some_and(|said| has_process(&said.stdout)) {
+fn refuse_while_used(directory: &Path, timeout: Duration) -> Result<(), CliError> {
+    let query = || systemctl("is-active").map(|output| output.stdout).unwrap_or_default();
+    if !is_systemds(directory) || !has_process(&settled_state(timeout, query)) {
         return Ok(());
     }
     Err(CliError::new(Exit::Conflict, format!("systemd runs this node by {UNIT_NAME}: nothing was removed")).hint(
@@ -178,7 +193,7 @@ fn uninstall(global: &Global, directory: &Path) -> Result<(), CliError> {
     }
     let packaged = packaged(directory);
     if packaged.is_none() {
-        refuse_while_used(directory)?;
+        refuse_while_used(directory, global.timeout)?;
     }
     if global.dry_run {
         return tell(global, &path, &format!("would remove {}", path.display()), None);
@@ -256,5 +271,17 @@ mod tests {
         std::fs::write(&path, UNIT).unwrap();
         uninstall(&global, directory.path()).unwrap();
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn uninstall_waits_only_for_a_stopping_unit() {
+        let is_in_use = |timeout: Duration, states: &[&str]| {
+            let mut states = states.iter();
+            has_process(&settled_state(timeout, || states.next().unwrap().as_bytes().to_vec()))
+        };
+        assert!(!is_in_use(Duration::MAX, &["deactivating\n", "deactivating\n", "inactive\n"]));
+        assert!(is_in_use(Duration::MAX, &["deactivating\n", "activating\n"]));
+        assert!(is_in_use(Duration::MAX, &["active\n"]));
+        assert!(is_in_use(Duration::ZERO, &["deactivating\n"]));
     }
 }
