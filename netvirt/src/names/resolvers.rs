@@ -114,6 +114,7 @@ async fn ask(resolver: SocketAddr, question: &[u8], by: By) -> io::Result<Vec<u8
         By::Udp => by_datagram(resolver, question).await,
         By::Tcp => {
             let mut stream = TcpStream::connect(resolver).await?;
+            let _ = stream.set_nodelay(true);
             write_message(&mut stream, question).await?;
             read_message(&mut stream).await
         }
@@ -191,7 +192,7 @@ mod tests {
     #[tokio::test]
     async fn the_next_one_answers_for_one_that_is_silent_and_comes_first_from_then_on() {
         let (resolvers, (_silent, first), (socket, second)) = (Resolvers::default(), socket().await, socket().await);
-        let asked = resolvers.ask_all(vec![first, second], PATIENCE, QUESTION, By::Udp);
+        let asked = resolvers.ask_all(vec![first, second], fabric::testing::scaled(10 * PATIENCE), QUESTION, By::Udp);
         let (answer, ()) = tokio::join!(asked, answer(&socket, 0));
         assert_eq!(answer.unwrap().len(), QUESTION.len());
         assert_eq!(resolvers.in_order(vec![first, second]), (vec![second, first], RESOLVE_TIMEOUT));

@@ -119,6 +119,7 @@ async fn streams(listener: TcpListener, shared: Arc<Shared>) {
             came = listener.accept() => match came {
                 Ok((stream, from)) => {
                     let Some(place) = askers.take(&from.ip()) else { continue };
+                    let _ = stream.set_nodelay(true);
                     clients.spawn(stream_of(stream, place, shared.clone()));
                 }
                 Err(error) => {

@@ -199,6 +199,7 @@ pub async fn forward(session: &mut Session, path: &str, name: &str, (local, port
             _ = tokio::signal::ctrl_c() => return Ok(()),
             accepted = listener.accept() => accepted?,
         };
+        let _ = stream.set_nodelay(true);
         let Ok(place) = places.clone().try_acquire_owned() else { continue };
         let mut client = session.client.another();
         let path = format!("{path}?port={port}");

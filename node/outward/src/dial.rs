@@ -37,7 +37,10 @@ pub async fn connect(target: &Target) -> Result<TcpStream, String> {
     let mut why = String::new();
     for address in addresses(target).await? {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => return Ok(stream),
+            Ok(Ok(stream)) => {
+                let _ = stream.set_nodelay(true);
+                return Ok(stream);
+            }
             Ok(Err(error)) => why = error.kind().to_string(),
             Err(_) => why = "no answer".to_owned(),
         }

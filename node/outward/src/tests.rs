@@ -181,3 +181,10 @@ fn an_id_token_counts_only_for_its_client_and_its_login() {
     }
     assert!(read(&json!([1])).is_err() && oidc::safe_url("http://id.example").is_err());
 }
+
+#[tokio::test]
+async fn connections_to_sinks_set_tcp_nodelay() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let sink = target(&format!("http://{}/", listener.local_addr().unwrap()), None);
+    assert!(crate::dial::connect(&sink).await.unwrap().nodelay().unwrap());
+}

@@ -46,7 +46,7 @@ impl ContainerRuntime {
         };
         for (ip, client) in attempts {
             match self.dial(id, SocketAddr::new(ip, port), client).await? {
-                Ok(stream) => return Ok(Box::new(ProgramStream(stream))),
+                Ok(stream) => return Ok(Box::new(ProgramStream::new(stream))),
                 Err(error) => first = first.or(Some(error)),
             }
         }
@@ -107,6 +107,14 @@ impl ContainerRuntime {
 /// A connection to a program. If the program closes it before it has read everything, the kernel resets it. By then, all that
 /// the program has said is here, so the reset is only the end of that.
 struct ProgramStream(TcpStream);
+
+impl ProgramStream {
+    fn new(stream: TcpStream) -> Self {
+        // Nagle's algorithm would hold a request body until the head is acknowledged, which takes up to 40 ms.
+        let _ = stream.set_nodelay(true);
+        ProgramStream(stream)
+    }
+}
 
 impl AsyncRead for ProgramStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
@@ -172,5 +180,12 @@ mod tests {
         let mut said = String::new();
         stream.read_to_string(&mut said).await.unwrap();
         assert_eq!(said, "enough");
+    }
+
+    #[tokio::test]
+    async fn connections_to_machines_set_tcp_nodelay() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let stream = ProgramStream::new(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        assert!(stream.0.nodelay().unwrap());
     }
 }

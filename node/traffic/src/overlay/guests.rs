@@ -62,6 +62,7 @@ async fn accept(listener: TcpListener, tenant: String, places: Arc<Semaphore>, a
         match listener.accept().await {
             Ok((stream, _)) => {
                 if let Ok(place) = places.clone().try_acquire_owned() {
+                    let _ = stream.set_nodelay(true);
                     // If there is no room in the queue, this closes the connection.
                     let _ = arrive.try_send(Guest { stream, tenant: tenant.clone(), place });
                 }
@@ -91,6 +92,7 @@ mod tests {
             clients.push(TcpStream::connect(address).await.unwrap());
             served.push(arrived.recv().await.unwrap());
         }
+        assert!(served.iter().all(|guest| guest.stream.nodelay().unwrap()));
         let further = TcpStream::connect(address).await.unwrap();
         further.readable().await.unwrap();
         assert!(!matches!(further.try_read(&mut [0]), Ok(1..)), "it is closed");
