@@ -111,7 +111,8 @@ pub fn link(transport: &Transport, plane: &Plane) -> Arc<Transport> {
 pub fn overlay(traffic: &Arc<traffic::Context>) -> impl Future<Output = ()> + Send + 'static {
     let (cluster, runtime) = (traffic.cluster.clone(), traffic.hosting.runtime.clone());
     let (member, host, gossip) = (cluster.clone(), traffic.hosting.host.clone(), cluster.gossip.clone());
-    let nodes = move || member.node_addresses(&*host);
+    let mut cache = smartnode_member::host::AddressCache::default();
+    let nodes = move || member.node_addresses_with(cache.get(member.clock.boottime(), || host.addresses()));
     let (me, members) = (cluster.me, cluster.membership.members());
     let is_unready = move |node: NodeId, machine| {
         let is_up = node == me || members.borrow().get(&node).is_some_and(|member| member.is_active());

@@ -256,12 +256,17 @@ impl Cluster {
 
     /// The addresses of all nodes that this one knows, and further ones that nodes gossip of themselves.
     pub fn node_addresses(&self, host: &dyn Host) -> NodeAddresses {
+        self.node_addresses_with(&host.addresses())
+    }
+
+    /// Like [`Cluster::node_addresses`], for a caller that already has this host's addresses.
+    pub fn node_addresses_with(&self, host_addresses: &[IpAddr]) -> NodeAddresses {
         let recorded = self.ledger.read(|state| {
             let addresses = state.nodes.values().filter_map(|node| node.address.parse::<SocketAddr>().ok());
             addresses.map(|address| address.ip()).collect::<Vec<_>>()
         });
         let active = self.membership.active().into_values().map(|address| address.ip());
-        let own = host.addresses().into_iter().chain([self.advertise.now().ip()]);
+        let own = host_addresses.iter().copied().chain([self.advertise.now().ip()]);
         let told = self.gossiped();
         NodeAddresses {
             known: recorded.into_iter().chain(active).chain(own).collect(),

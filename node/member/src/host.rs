@@ -5,6 +5,7 @@
 use std::fmt::Debug;
 use std::net::IpAddr;
 use std::task::Poll;
+use std::time::Duration;
 
 use fabric::limits::HOST_ADDRESSES_MAX;
 use fabric::model::{Capacity, Hypervisor, Pressure, Subnet};
@@ -85,6 +86,26 @@ pub fn offered(total: Capacity) -> Capacity {
     Capacity { memory_bytes, disk_bytes: total.disk_bytes - total.disk_bytes / RESERVE_DIVISOR, ..total }
 }
 
+/// Caches [`Host::addresses`] for loops that run after every ledger write, where `getifaddrs` is too expensive.
+#[derive(Debug, Default)]
+pub struct AddressCache {
+    addresses: Vec<IpAddr>,
+    expires_at: Duration,
+}
+
+impl AddressCache {
+    const TTL: Duration = Duration::from_millis(500);
+
+    /// Returns the addresses, and calls `read` first if they have expired. `now` is a monotonic time.
+    pub fn get(&mut self, now: Duration, read: impl FnOnce() -> Vec<IpAddr>) -> &[IpAddr] {
+        if now >= self.expires_at {
+            self.addresses = read();
+            self.expires_at = now + Self::TTL;
+        }
+        &self.addresses
+    }
+}
+
 /// The real host.
 #[derive(Debug)]
 pub struct ThisHost {
@@ -125,6 +146,15 @@ impl ThisHost {
 #[expect(clippy::disallowed_methods, reason = "reads /proc: this is the seam")]
 fn proc_file(name: &str) -> String {
     std::fs::read_to_string(format!("/proc/{name}")).unwrap_or_default()
+}
+
+/// Reads `loadavg` or a pressure file. Tests supply their own, so that real load affects neither placement nor alerts.
+#[expect(clippy::disallowed_methods, reason = "reads a substitute for /proc: this is the seam")]
+fn load_file(name: &str) -> String {
+    match std::env::var_os("SMARTNODE_TEST_LOAD_DIR") {
+        Some(directory) => std::fs::read_to_string(std::path::Path::new(&directory).join(name)).unwrap_or_default(),
+        None => proc_file(name),
+    }
 }
 
 fn cores() -> u32 {
@@ -207,12 +237,12 @@ impl Host for ThisHost {
     fn usage(&self) -> Usage {
         Usage {
             memory_available_bytes: meminfo(&proc_file("meminfo"), "MemAvailable").unwrap_or(0),
-            load_millis: load_millis(&proc_file("loadavg"), self.cores).unwrap_or(0),
+            load_millis: load_millis(&load_file("loadavg"), self.cores).unwrap_or(0),
         }
     }
 
     fn pressure(&self) -> Option<Pressure> {
-        let percent = |name: &str| waited_percent(&proc_file(name));
+        let percent = |name: &str| waited_percent(&load_file(name));
         Some(Pressure {
             cpu_percent: percent("pressure/cpu")?,
             memory_percent: percent("pressure/memory")?,
@@ -316,5 +346,14 @@ mod tests {
         assert_eq!(offer(100), (100 << 30) - (100 << 30) / 10);
         assert_eq!(offer(2), (2 << 30) - RESERVE_BYTES_MIN);
         assert_eq!(offer(0), 0);
+    }
+
+    #[test]
+    fn addresses_are_read_again_only_after_the_cache_expires() {
+        let (old, new) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
+        let mut cache = AddressCache::default();
+        assert_eq!(cache.get(Duration::ZERO, || vec![old]), [old]);
+        assert_eq!(cache.get(AddressCache::TTL / 2, || panic!("read too early")), [old]);
+        assert_eq!(cache.get(AddressCache::TTL, || vec![new]), [new]);
     }
 }

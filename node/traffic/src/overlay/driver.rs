@@ -165,7 +165,7 @@ impl Overlay {
         self,
         ledger: Ledger,
         runtime: Arc<dyn Runtime>,
-        nodes: impl Fn() -> NodeAddresses,
+        mut nodes: impl FnMut() -> NodeAddresses,
         is_unready: impl Fn(NodeId, MachineId) -> bool,
         shutdown: CancellationToken,
     ) {
