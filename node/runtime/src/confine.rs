@@ -52,6 +52,12 @@ fn capabilities(options: &MachineOptions) -> u64 {
     }
 }
 
+/// ARM64 has this system call, but the libc crate does not define its number there.
+#[cfg(target_arch = "aarch64")]
+const SYS_SETRLIMIT: libc::c_long = 164;
+#[cfg(not(target_arch = "aarch64"))]
+const SYS_SETRLIMIT: libc::c_long = libc::SYS_setrlimit;
+
 /// System calls that lead to parts of the kernel that no machine needs. The user namespace refuses most of them, too;
 /// this filter is a second barrier, and keeps bugs in those parts of the kernel out of reach.
 const DENIED: &[libc::c_long] = &[
@@ -207,7 +213,7 @@ fn of_guarded() -> Result<[BpfProgram; 3], seccompiler::BackendError> {
     ];
     let cores = [
         (libc::SYS_prlimit64, vec![SeccompRule::new(lowers)?]),
-        (libc::SYS_setrlimit, vec![when(0, SeccompCmpOp::Eq, core)?]),
+        (SYS_SETRLIMIT, vec![when(0, SeccompCmpOp::Eq, core)?]),
     ];
     // The host has one table for asynchronous I/O, and no limit for a part of it.
     let no_aio = filter(BTreeMap::from([(libc::SYS_io_setup, vec![])]), libc::ENOSYS)?;

@@ -271,7 +271,9 @@ fn describe_stat(path: &[u8], kind: LayerKindV1, stat: &Stat) -> ScannedEntry {
         mtime_ns: stat.st_mtime_nsec as u32,
         xattrs: Vec::new(),
     };
-    ScannedEntry { entry, inode: (stat.st_dev, stat.st_ino), changed: changed(stat), links: stat.st_nlink }
+    #[allow(clippy::useless_conversion, reason = "st_nlink is u64 on x86-64 and u32 on ARM64")]
+    let links = u64::from(stat.st_nlink);
+    ScannedEntry { entry, inode: (stat.st_dev, stat.st_ino), changed: changed(stat), links }
 }
 
 /// Flushes the file system, and returns the change time up to which files count as unchanged; none if a flush does not
