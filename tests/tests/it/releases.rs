@@ -4,20 +4,18 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use serde_json::Value;
 use smartnode_tests::machines::{BEAT, COUNT, owner, pid};
 use smartnode_tests::{Cluster, http, outside, poll};
 
-/// Time-out for a cluster to recover from its disks, including expired certificates.
-const BACK: Duration = Duration::from_secs(60);
-
 /// Commits of the releases.
 const FIRST: &str = "850829c";
 const SECOND: &str = "f84ac8b";
+const RELEASE_0_4: &str = "0673b402";
 
 fn data(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("data").join(release).join(name)
@@ -30,7 +28,7 @@ fn answers(release: &str) -> Value {
 /// Asserts that `new` has all content of `old`, except for observed values.
 fn expect_kept(old: &Value, new: &Value, at: &str) {
     // Jobs have run since, in new machines.
-    const OBSERVED: [&str; 14] = [
+    const OBSERVED: [&str; 18] = [
         "staleness_ms",
         "unreachable",
         "status",
@@ -45,6 +43,10 @@ fn expect_kept(old: &Value, new: &Value, at: &str) {
         "copies",
         "used_bytes",
         "node",
+        "instances",
+        "operation",
+        "sent_to",
+        "cost_micros",
     ];
     match (old, new) {
         (Value::Object(old), Value::Object(new)) => {
@@ -91,7 +93,10 @@ fn later(cluster: &Cluster, seconds: i64) -> PathBuf {
 /// Three nodes on the disks of a release, long after its certificates expired.
 fn reopened(release: &str, tag: &str) -> Cluster {
     let mut cluster = Cluster::hosts(3, tag);
-    let program = later(&cluster, LONG_OFF);
+    // The nodes see the same date in every run, so that tokens and CAs in the data never expire.
+    let reopened_at = answers(release)["status"]["started_ms"].as_i64().unwrap() / 1000 + LONG_OFF;
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() as i64;
+    let program = later(&cluster, reopened_at - now);
     let root = cluster.path("");
     let unpacked = Command::new("tar")
         .args([
@@ -116,8 +121,7 @@ fn reopened(release: &str, tag: &str) -> Cluster {
     cluster.wait_members(3);
     cluster.wait_tolerance(0);
     let started_ms = cluster.get(0, "/v1/status").unwrap()["started_ms"].as_u64().unwrap();
-    let today_ms = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
-    assert!(started_ms > today_ms + 59 * 24 * 3_600_000, "its clock is ahead");
+    assert!(started_ms / 1000 >= reopened_at as u64, "the node uses the shifted clock");
     cluster
 }
 
@@ -140,14 +144,14 @@ fn expect_written(cluster: &Cluster, machine: &str, file: &str, line: &str) {
         let reply = cluster.exec(1, machine, &["/bin/cat", file]);
         (reply.code == 0).then_some(reply.stdout)
     };
-    let (kept, _) = poll::until("the machine runs on its disk", BACK, kept);
+    let (kept, _) = poll::until("the machine runs on its disk", kept);
     assert!(kept.lines().count() >= 2 && kept.lines().all(|kept| kept == line), "{kept}");
 }
 
 /// Waits until all nodes support the new features, which may then be used.
 fn wait_level(cluster: &Cluster, at: usize) {
     let newest = Some(u64::from(raft_store::limits::FEATURE_LEVEL));
-    poll::until("the feature level rises", BACK, || (level(cluster, at) == newest).then_some(()));
+    poll::until("the feature level rises", || (level(cluster, at) == newest).then_some(()));
 }
 
 #[test]
@@ -164,15 +168,41 @@ fn the_data_of_the_first_release_opens_whole_though_its_certificates_have_ended(
 fn volumes_stores_and_services_of_the_second_release_open_whole() {
     let cluster = reopened(SECOND, "silver");
     expect_answers(&cluster, SECOND);
-    expect_written(&cluster, "keeper", "/precious", "kept-for-ever");
-    expect_written(&cluster, "vault", "/data/precious", "kept-on-a-volume");
+    expect_workloads(&cluster);
+    wait_level(&cluster, 0);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn the_data_of_release_0_4_opens_whole() {
+    let cluster = reopened(RELEASE_0_4, "bronze");
+    expect_answers(&cluster, RELEASE_0_4);
+    expect_workloads(&cluster);
+    poll::until("the app responds", || {
+        (cluster.fetch_on(0, "http://127.0.0.1:8282/7").trim() == "kept 7 1.234,5").then_some(())
+    });
+
+    let token = std::fs::read_to_string(data(RELEASE_0_4, "anna.token")).unwrap();
+    let header = format!("Authorization: Bearer {}", token.trim());
+    let list_machines = |tenant: &str| {
+        let path = format!("/v1/tenants/{tenant}/machines");
+        http::ask(&cluster.lab.host(0).admin_socket(), "GET", &path, &[&header], "")
+    };
+    assert_eq!(list_machines("acme").json()["items"][0]["name"], "idle");
+    assert!(matches!(list_machines("default").status, 403 | 404), "the token is limited to its tenant");
+    wait_level(&cluster, 0);
+}
+
+/// Checks the disks, the key-value store and the compose project that releases 0.3 and 0.4 have stored.
+fn expect_workloads(cluster: &Cluster) {
+    expect_written(cluster, "keeper", "/precious", "kept-for-ever");
+    expect_written(cluster, "vault", "/data/precious", "kept-on-a-volume");
     assert!(!cluster.cli(0, &["app", "kv", "get", "hello", "greeting"]).ok().stdout.is_empty());
     // The file says what it has said then, so no machine is replaced.
     let file = cluster.path("club.yaml");
     std::fs::write(&file, CLUB).unwrap();
     let up = cluster.cli(0, &["up", "--file", file.to_str().unwrap()]).ok();
     assert!(up.stderr.contains("club-door is as planned"), "{up:?}");
-    wait_level(&cluster, 0);
 }
 
 fn level(cluster: &Cluster, at: usize) -> Option<u64> {
@@ -186,49 +216,117 @@ fn released(cluster: &Cluster, release: &str) -> PathBuf {
     program
 }
 
-/// Creates tenants, one after another, through the first two hosts until `end` is set. Returns the acknowledged ones.
-fn write_tenants(sockets: [PathBuf; 2], end: &AtomicBool) -> Vec<String> {
-    let mut made = Vec::new();
-    for number in 0.. {
-        if end.load(Ordering::Relaxed) {
-            break;
-        }
-        let (name, key) = (format!("t{number}"), format!("Idempotency-Key: upgrade-{number}"));
-        let body = format!(r#"{{"name":"{name}"}}"#);
-        let done = |socket: &PathBuf| {
-            http::try_ask(socket, "POST", "/v1/tenants", &[&key], &body).is_ok_and(|answer| answer.status == 201)
-        };
-        poll::until("a write is done", BACK, || sockets.iter().any(done).then_some(()));
-        made.push(name);
+/// Creates a tenant through any of the sockets, and retries until the write is acknowledged.
+fn create_tenant(sockets: &[PathBuf], name: &str) {
+    let key = format!("Idempotency-Key: upgrade-{name}");
+    let body = format!(r#"{{"name":"{name}"}}"#);
+    let done = |socket: &PathBuf| {
+        http::try_ask(socket, "POST", "/v1/tenants", &[&key], &body).is_ok_and(|answer| answer.status == 201)
+    };
+    poll::until("a write is acknowledged", || sockets.iter().any(done).then_some(()));
+}
+
+/// Creates tenants until `end` is set, and counts them in `written`. Returns the acknowledged ones.
+fn write_tenants(sockets: [PathBuf; 2], written: &AtomicUsize, end: &AtomicBool) -> Vec<String> {
+    let mut created = Vec::new();
+    while !end.load(Ordering::Relaxed) {
+        let name = format!("t{}", created.len());
+        create_tenant(&sockets, &name);
+        created.push(name);
+        written.fetch_add(1, Ordering::Relaxed);
     }
-    made
+    created
+}
+
+/// Ends the writer when dropped, so that a failed assertion does not leave the test waiting for its thread.
+struct EndOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for EndOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Forms a cluster of three nodes that run a released binary.
+fn released_cluster(release: &str, tag: &str) -> Cluster {
+    let mut cluster = Cluster::hosts(3, tag);
+    let old = released(&cluster, release);
+    (0..3).for_each(|at| cluster.lab.host_mut(at).program = old.clone());
+    cluster.form();
+    cluster
+}
+
+fn restart_with(cluster: &mut Cluster, at: usize, program: &Path) {
+    cluster.stop(at);
+    cluster.lab.host_mut(at).program = program.to_owned();
+    cluster.start(at);
+    cluster.wait_ready(at);
+}
+
+/// Checks election, catch-up, forwarded writes and reads while `leader` and `follower` alone form the quorum.
+fn expect_replication(cluster: &mut Cluster, leader: usize, follower: usize) {
+    let third = cluster.other_than(&[leader, follower]);
+    let mut created = Vec::new();
+    // A loaded host can cause a further election, so the sequence repeats until the leader has kept its role.
+    poll::until("the chosen node leads", || {
+        let mut write = |cluster: &Cluster, at: usize| {
+            let name = format!("leader{leader}-{}", created.len());
+            create_tenant(&[cluster.lab.host(at).admin_socket()], &name);
+            created.push(name);
+        };
+        // The follower misses an entry, so it cannot win the election.
+        cluster.stop(follower);
+        write(cluster, leader);
+        cluster.kill_daemon(third);
+        cluster.kill_daemon(leader);
+        cluster.start(leader);
+        cluster.start(follower);
+        write(cluster, leader);
+        write(cluster, follower);
+        for at in [leader, follower] {
+            expect_tenants(cluster, at, &created);
+        }
+        let has_led = cluster.leader(follower) == leader;
+        cluster.start(third);
+        cluster.wait_ready(third);
+        has_led.then_some(())
+    });
+    expect_tenants(cluster, third, &created);
+    cluster.wait_members(3);
+}
+
+/// Asserts that a linearizable read at a node returns all of these tenants.
+fn expect_tenants(cluster: &Cluster, at: usize, names: &[String]) {
+    let socket = cluster.lab.host(at).admin_socket();
+    let (body, _) = poll::until("a read succeeds", || http::get(&socket, "/v1/tenants?consistency=linearizable"));
+    let tenants: Value = serde_json::from_str(&body).unwrap();
+    for name in names {
+        assert!(tenants["items"].as_array().unwrap().iter().any(|tenant| tenant["name"] == *name), "{name} is lost");
+    }
 }
 
 /// Upgrades a cluster of a release with feature level `then`, while a client writes. The release does not know
 /// `new_option`.
-fn upgrade(release: &str, then: u64, new_option: Option<&str>) {
-    let mut cluster = Cluster::hosts(3, &format!("from{then}"));
-    let (old, new) = (released(&cluster, release), smartnode_tests::smartnode());
-    (0..3).for_each(|at| cluster.lab.host_mut(at).program = old.clone());
-    cluster.form();
+fn upgrade(mut cluster: Cluster, then: u64, new_option: Option<&str>) {
+    let (old, new) = (cluster.lab.host(0).program.clone(), smartnode_tests::smartnode());
     cluster.pack(0);
     let beat = cluster.create(0, "beat", &["--node", "n1"], BEAT);
     cluster.create(0, "count", &["--node", "n2", "--exclusive"], COUNT);
     // One member is down until the end.
     cluster.kill_daemon(2);
     let sockets = [0, 1].map(|at| cluster.lab.host(at).admin_socket());
-    let end = AtomicBool::new(false);
+    let (written, end) = (AtomicUsize::new(0), AtomicBool::new(false));
     let made = thread::scope(|scope| {
-        let writer = scope.spawn(|| write_tenants(sockets, &end));
+        let writer = scope.spawn(|| write_tenants(sockets, &written, &end));
+        let writing = EndOnDrop(&end);
         // The old program can be restored as long as a member may need it.
         for (at, program) in [(0, &new), (0, &old), (0, &new), (1, &new)] {
-            cluster.stop(at);
-            cluster.lab.host_mut(at).program = program.clone();
-            cluster.start(at);
-            cluster.wait_ready(at);
-            assert_eq!(level(&cluster, at), Some(then));
+            restart_with(&mut cluster, at, program);
+            let before = written.load(Ordering::Relaxed);
+            poll::until("writes resume", || (written.load(Ordering::Relaxed) >= before + 2).then_some(()));
+            assert_eq!(poll::until("the node reports its level", || level(&cluster, at)).0, then);
         }
-        end.store(true, Ordering::Relaxed);
+        drop(writing);
         writer.join().unwrap()
     });
     let later: Vec<&str> = ["machine", "create", "later", "--image", "base"].into_iter().chain(new_option).collect();
@@ -255,11 +353,27 @@ fn upgrade(release: &str, then: u64, new_option: Option<&str>) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_fabric_of_the_first_release_is_upgraded_node_by_node() {
-    upgrade(FIRST, 1, Some("--workdir=/srv"));
+    upgrade(released_cluster(FIRST, "from1"), 1, Some("--workdir=/srv"));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_fabric_of_the_second_release_is_upgraded_node_by_node() {
-    upgrade(SECOND, 3, None);
+    upgrade(released_cluster(SECOND, "from3"), 3, None);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_cluster_of_release_0_4_is_upgraded_node_by_node() {
+    let mut cluster = released_cluster(RELEASE_0_4, "from4");
+    let (new_node, old_node) = (0, 1);
+    let old = cluster.lab.host(old_node).program.clone();
+    restart_with(&mut cluster, new_node, &smartnode_tests::smartnode());
+    expect_replication(&mut cluster, old_node, new_node);
+    expect_replication(&mut cluster, new_node, old_node);
+    // Release 0.4 must be able to open the log that the new version wrote as the leader.
+    restart_with(&mut cluster, new_node, &old);
+    cluster.wait_members(3);
+    cluster.wait_tolerance(0);
+    upgrade(cluster, 4, None);
 }

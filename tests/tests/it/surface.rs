@@ -17,8 +17,8 @@ fn complain(lost: Vec<String>) {
 }
 
 /// The interfaces of the releases, each by its commit.
-fn releases() -> [Value; 2] {
-    ["850829c", "f84ac8b"].map(|release| json(&format!("data/{release}/surface.json")))
+fn releases() -> [Value; 3] {
+    ["850829c", "f84ac8b", "0673b402"].map(|release| json(&format!("data/{release}/surface.json")))
 }
 
 #[test]
