@@ -1,0 +1,6 @@
+//! Integration tests for reading, resolving and planning compose files.
+
+mod habits;
+mod outside;
+mod planning;
+mod resolving;
