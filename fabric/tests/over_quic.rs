@@ -35,7 +35,7 @@ struct Up {
 fn until_free(address: SocketAddr) {
     let begun = std::time::Instant::now();
     while address.port() != 0 && std::net::UdpSocket::bind(address).is_err() {
-        assert!(begun.elapsed() < Duration::from_secs(20), "{address} stays in use");
+        assert!(begun.elapsed() < fabric::testing::deadline(), "{address} stays in use");
         std::thread::yield_now();
     }
 }
@@ -92,7 +92,8 @@ fn kill(node: &mut Node) {
     }
 }
 
-async fn until(what: &str, within: Duration, done: impl Fn() -> bool) -> Duration {
+async fn until(what: &str, done: impl Fn() -> bool) -> Duration {
+    let within = fabric::testing::deadline();
     let start = tokio::time::Instant::now();
     while !done() {
         assert!(start.elapsed() < within, "not within {within:?}: {what}");
@@ -126,18 +127,17 @@ async fn nodes_meet_gossip_die_and_return() {
     let alive =
         |nodes: &[Node], from: usize, who: usize| sees(&nodes[from], ids[who]).is_some_and(|m| m.state == State::Alive);
     let all = |nodes: &[Node]| (0..5).all(|a| (0..5).all(|b| a == b || alive(nodes, a, b)));
-    let met = until("all meet", Duration::from_secs(20), || all(&nodes)).await;
-    let told = until("all know all states", Duration::from_secs(20), || {
-        nodes.iter().all(|node| node.up.as_ref().unwrap().gossip.states().len() == 5)
-    })
-    .await;
+    let met = until("all meet", || all(&nodes)).await;
+    let told =
+        until("all know all states", || nodes.iter().all(|node| node.up.as_ref().unwrap().gossip.states().len() == 5))
+            .await;
 
     // A daemon that restarts at once is never down.
     let life = sees(&nodes[0], ids[4]).unwrap().incarnation;
     kill(&mut nodes[4]);
     let peers: Vec<(NodeId, SocketAddr)> = nodes[..4].iter().map(|node| (node.key.id(), node.address)).collect();
     start(&ca, &mut nodes[4], &peers);
-    let back = until("the new life is seen", Duration::from_secs(10), || {
+    let back = until("the new life is seen", || {
         nodes[..4]
             .iter()
             .all(|node| sees(node, ids[4]).is_some_and(|m| m.incarnation > life && m.state == State::Alive))
@@ -152,7 +152,7 @@ async fn nodes_meet_gossip_die_and_return() {
 
     // A dead daemon is down everywhere, and its state is still known.
     kill(&mut nodes[4]);
-    let down = until("the death is known", Duration::from_secs(10), || {
+    let down = until("the death is known", || {
         nodes[..4].iter().all(|node| sees(node, ids[4]).is_some_and(|m| m.state == State::Down))
     })
     .await;
@@ -160,6 +160,6 @@ async fn nodes_meet_gossip_die_and_return() {
     assert!(nodes[0].up.as_ref().unwrap().gossip.states().contains_key(&ids[4]));
     assert!((1..4).all(|n| alive(&nodes, 0, n)), "nobody else died");
     start(&ca, &mut nodes[4], &peers);
-    until("it returns", Duration::from_secs(20), || all(&nodes)).await;
+    until("it returns", || all(&nodes)).await;
     nodes.iter_mut().for_each(kill);
 }

@@ -324,7 +324,7 @@ mod tests {
                 }
             }
         };
-        timeout(Duration::from_secs(20), asking).await.expect("its own words");
+        timeout(fabric::testing::deadline(), asking).await.expect("its own words");
     }
 
     #[tokio::test]

@@ -379,7 +379,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(5), waiting).await.expect("the condition within 5 s");
+        tokio::time::timeout(fabric::testing::deadline(), waiting).await.expect("timed out waiting for the condition");
     }
 
     #[tokio::test]

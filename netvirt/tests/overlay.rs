@@ -15,6 +15,7 @@ use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Labels, Mac, Role, Vni};
 use fabric::seams::Clock;
 use fabric::seams::real::{KernelClock, KernelEntropy, seams};
+use fabric::testing;
 use fabric::transport::{Handlers, Transport, TransportConfig};
 use netvirt::directory::{Endpoint, Network, Tenant};
 use netvirt::drops::{Drops, Reason};
@@ -347,7 +348,7 @@ fn member(of: &Host, group: &str, port: u16) -> std::net::UdpSocket {
             IpAddr::V4(group) => socket.join_multicast_v4(&group, &std::net::Ipv4Addr::UNSPECIFIED)?,
             IpAddr::V6(group) => socket.join_multicast_v6(&group, 0)?,
         }
-        socket.set_read_timeout(Some(std::time::Duration::from_secs(5)))?;
+        socket.set_read_timeout(Some(testing::deadline()))?;
         Ok(socket)
     };
     of.namespace.within(join).unwrap()
@@ -426,7 +427,7 @@ async fn what_is_for_a_group_comes_to_all_its_members_and_soon_to_nobody_else() 
         let joined = member(&two, group, 9_000);
         let began = tokio::time::Instant::now();
         while sends_to_group(&one, group, &joined, &three).await >= GROUP_FRAMES.into() {
-            assert!(began.elapsed() < common::PATIENCE, "{group} comes to machines that want nothing of it");
+            assert!(began.elapsed() < testing::deadline(), "{group} comes to machines that want nothing of it");
             pings(&one, "10.9.0.11").await;
         }
     }
@@ -474,7 +475,7 @@ async fn the_name_server_also_answers_at_the_loopback_and_nobody_else_gets_there
     let question = asked.finish();
     #[expect(clippy::disallowed_methods, reason = "what a machine does")]
     let socket = one.namespace.within(|| std::net::UdpSocket::bind("0.0.0.0:53")).expect("its own port 53 is free");
-    socket.set_read_timeout(Some(common::PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(testing::deadline())).unwrap();
     socket.send_to(&question, "127.0.0.11:53").unwrap();
     let mut answer = [0; 512];
     let (length, from) = socket.recv_from(&mut answer).unwrap();
@@ -556,7 +557,7 @@ async fn what_claims_to_be_under_way_is_judged_as_well() {
     says.write_all(b"a secret").unwrap();
     let began = tokio::time::Instant::now();
     while on_b.switch.denied().await.unwrap() == 0 {
-        assert!(began.elapsed() < common::PATIENCE, "nothing is denied");
+        assert!(began.elapsed() < testing::deadline(), "nothing is denied");
     }
     hears.set_nonblocking(true).unwrap();
     assert_eq!(hears.read(&mut [0; 9]).unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
@@ -591,7 +592,7 @@ async fn a_connection_survives_the_move_of_its_machine() {
     }
     // At the end both sides of iperf3 exchange results over a connection that they opened before the move.
     for end in [&mut sending, &mut serving] {
-        assert!(tokio::time::timeout(common::PATIENCE, end.wait()).await.expect("it ends").unwrap().success());
+        assert!(tokio::time::timeout(testing::deadline(), end.wait()).await.expect("it ends").unwrap().success());
     }
     pings_in_vain(&client, "10.9.0.10").await;
     on_c.switch.guard(&[], &Tagged::new()).await.unwrap();
@@ -624,7 +625,7 @@ fn connected(from: &Host, to: &str, servers: &[TcpListener]) -> (usize, TcpStrea
         if let Some((n, taken)) = taken {
             return (n, client, taken);
         }
-        assert!(began.elapsed() < common::PATIENCE, "no server takes it");
+        assert!(began.elapsed() < testing::deadline(), "no server takes it");
     }
 }
 
@@ -667,7 +668,7 @@ async fn the_address_of_a_service_leads_to_its_machines_on_both_nodes() {
     // When it has gone, its clients are told so at once.
     serve(&[(&all[1], true)]).await;
     says.write_all(b"and now?").unwrap();
-    says.set_read_timeout(Some(common::PATIENCE)).unwrap();
+    says.set_read_timeout(Some(testing::deadline())).unwrap();
     assert_eq!(says.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
 
     // A machine may be led to itself. Without a machine, connections are refused.

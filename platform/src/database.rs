@@ -429,7 +429,9 @@ mod tests {
     #[test]
     fn an_app_stays_in_its_file_and_in_its_time() {
         let folder = tempfile::tempdir().unwrap();
-        let database = Database::with_timeout(folder.path().join("app.sqlite"), Duration::from_millis(200)).unwrap();
+        let database =
+            Database::with_timeout(folder.path().join("app.sqlite"), fabric::testing::scaled(Duration::from_secs(3)))
+                .unwrap();
         let other = folder.path().join("other.sqlite");
         let attach = format!("ATTACH '{}' AS other", other.display());
         let vacuum = format!("VACUUM INTO '{}'", other.display());

@@ -17,6 +17,7 @@ use crate::model::{Capacity, Labels, Role};
 use crate::rpc::Refusal;
 use crate::seams::real::{HostUdp, KernelClock, KernelEntropy};
 use crate::seams::{Clock, Udp};
+use crate::testing::{deadline, scaled};
 use crate::token::JoinToken;
 use crate::wire;
 
@@ -225,7 +226,8 @@ impl Node {
 
 /// Waits until `condition` holds; the deadline is far.
 async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..2_000 {
+    let started = Instant::now();
+    while started.elapsed() < deadline() {
         if condition() {
             return;
         }
@@ -268,7 +270,7 @@ async fn refused_timed_out_and_unreachable_are_told_apart() {
     let (a, b) = Cluster::new().pair();
     let refused = a.echo(&b, b"refuse me").await.unwrap_err();
     assert!(matches!(refused, CallError::Refused(ref refusal) if refusal.hint.is_some()), "{refused:?}");
-    let unknown = a.transport.call(b.id(), 999, vec![], SECOND).await.unwrap_err();
+    let unknown = a.transport.call(b.id(), 999, vec![], deadline()).await.unwrap_err();
     assert!(matches!(unknown, CallError::Refused(ref refusal) if refusal.code == "unknown-request"), "{unknown:?}");
     let slow = a.transport.call(b.id(), SLOW, vec![], Duration::from_millis(200)).await.unwrap_err();
     assert!(matches!(slow, CallError::Timeout { .. }), "{slow:?}");
@@ -312,7 +314,7 @@ async fn concurrent_dials_settle_on_the_smaller_nodes_connection() {
             let (transport, to) = (from.transport.clone(), to.id());
             let calls = (0..20).map(move |_| {
                 let transport = transport.clone();
-                async move { transport.call(to, ECHO, vec![1], 5 * SECOND).await.map(|_| ()) }
+                async move { transport.call(to, ECHO, vec![1], deadline()).await.map(|_| ()) }
             });
             futures_util::future::try_join_all(calls)
         };
@@ -361,7 +363,7 @@ async fn a_removed_peer_is_cut_and_cannot_come_back() {
     let cluster = Cluster::new();
     let (a, b) = cluster.pair();
     a.echo(&b, b"x").await.unwrap();
-    a.transport.open(b.id(), Class::Bulk, PIPE, vec![], SECOND).await.unwrap();
+    a.transport.open(b.id(), Class::Bulk, PIPE, vec![], deadline()).await.unwrap();
     a.remove(cluster.ca.tombstone(b.id(), 1));
     eventually("b notices", || b.links_to(&a) == 0).await;
     assert_eq!(a.links_to(&b), 0);
@@ -381,7 +383,7 @@ async fn an_expired_certificate_opens_renewal_only() {
     assert!(refused.contains("expired"), "{refused}");
     assert!(cause(a.echo(&old, b"x").await.unwrap_err()).contains("expired"));
 
-    let renewed = old.transport.renew(a.id(), 5 * SECOND).await.unwrap();
+    let renewed = old.transport.renew(a.id(), deadline()).await.unwrap();
     let credentials = Credentials::new(old.key.clone(), renewed.certificate, renewed.ca).unwrap();
     old.transport.set_credentials(&credentials);
     assert_eq!(old.echo(&a, b"x").await.unwrap(), b"x");
@@ -406,7 +408,7 @@ async fn a_restarted_peer_is_noticed_at_once() {
     let again = cluster.start(key, addr, Duration::ZERO);
     let started = Instant::now();
     while a.echo(&again, b"x").await.is_err() {
-        assert!(started.elapsed() < 2 * SECOND, "the old connection is still believed in");
+        assert!(started.elapsed() < scaled(2 * SECOND), "the old connection is still believed in");
     }
 }
 
@@ -414,7 +416,7 @@ async fn a_restarted_peer_is_noticed_at_once() {
 async fn streams_carry_ten_megabytes() {
     let (a, b) = Cluster::new().pair();
     for class in [Class::Session, Class::Bulk] {
-        let stream = a.transport.open(b.id(), class, PIPE, b"header".to_vec(), 5 * SECOND).await.unwrap();
+        let stream = a.transport.open(b.id(), class, PIPE, b"header".to_vec(), deadline()).await.unwrap();
         let Stream { mut reader, mut writer } = stream;
         let content: Vec<u8> = (0..10_000_000u32).map(|n| (n % 251) as u8).collect();
         let sent = content.clone();
@@ -435,13 +437,14 @@ async fn streams_carry_ten_megabytes() {
 #[tokio::test]
 async fn a_refused_stream_and_a_broken_one_are_told() {
     let (a, b) = Cluster::new().pair();
-    let refused = a.transport.open(b.id(), Class::Session, PIPE, b"refuse me".to_vec(), SECOND).await.unwrap_err();
+    let refused = a.transport.open(b.id(), Class::Session, PIPE, b"refuse me".to_vec(), deadline()).await.unwrap_err();
     assert!(matches!(refused, CallError::Refused(ref refusal) if refusal.code == "no-such-pipe"), "{refused:?}");
-    let unknown = a.transport.open(b.id(), Class::Session, 999, vec![], SECOND).await.unwrap_err();
+    let unknown = a.transport.open(b.id(), Class::Session, 999, vec![], deadline()).await.unwrap_err();
     assert!(matches!(unknown, CallError::Refused(_)), "{unknown:?}");
     // A writer that is dropped unfinished does not look like an end of file: the other side's copy fails, so nothing
     // comes back.
-    let Stream { mut reader, writer } = a.transport.open(b.id(), Class::Session, PIPE, vec![], SECOND).await.unwrap();
+    let Stream { mut reader, writer } =
+        a.transport.open(b.id(), Class::Session, PIPE, vec![], deadline()).await.unwrap();
     drop(writer);
     assert!(reader.read_to_end(&mut vec![]).await.is_err());
 }
@@ -473,10 +476,10 @@ async fn datagrams_and_messages_arrive_with_their_sender() {
     let mut datagrams = b.transport.datagrams().unwrap();
     assert!(b.transport.datagrams().is_none(), "they are handed out once");
     a.transport.send_datagram(b.id(), Bytes::from(vec![5; DATAGRAM_BYTES_MAX]));
-    let (from, datagram) = timeout(5 * SECOND, datagrams.recv()).await.unwrap().unwrap();
+    let (from, datagram) = timeout(deadline(), datagrams.recv()).await.unwrap().unwrap();
     assert_eq!((from, datagram.len()), (a.id(), DATAGRAM_BYTES_MAX));
-    a.transport.send_uni(b.id(), NOTE, &vec![6; 300_000], SECOND).await.unwrap();
-    let (peer, note) = timeout(5 * SECOND, b.notes.recv()).await.unwrap().unwrap();
+    a.transport.send_uni(b.id(), NOTE, &vec![6; 300_000], deadline()).await.unwrap();
+    let (peer, note) = timeout(deadline(), b.notes.recv()).await.unwrap().unwrap();
     assert_eq!((peer.id, note.len()), (a.id(), 300_000));
 }
 

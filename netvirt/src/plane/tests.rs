@@ -7,6 +7,7 @@ use fabric::identity::{CaKey, Credentials, NodeKey, Trust};
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::Role;
 use fabric::seams::real::{KernelClock, KernelEntropy, seams};
+use fabric::testing;
 use fabric::transport::{Handlers, TransportConfig};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -18,8 +19,6 @@ use crate::directory::Tenant;
 use crate::fixtures::{self, arp, cards, data, endpoint, network};
 use crate::superframe::PieceHeader;
 use crate::vnet::VNET_BYTES;
-
-const PATIENCE: Duration = Duration::from_secs(5);
 
 /// A clock that stands still, so that no test depends on the host's speed.
 #[derive(Debug)]
@@ -88,7 +87,7 @@ impl Node {
     }
 
     async fn came(&mut self) -> Vec<u8> {
-        timeout(PATIENCE, self.inbox.recv()).await.expect("nothing has come").unwrap()
+        timeout(testing::deadline(), self.inbox.recv()).await.expect("nothing has come").unwrap()
     }
 
     /// Waits until so many frames were dropped for this reason.
@@ -98,7 +97,9 @@ impl Node {
                 tokio::task::yield_now().await;
             }
         };
-        timeout(PATIENCE, look).await.unwrap_or_else(|_| panic!("{:?}", self.plane.drops(Some(network().vni))));
+        timeout(testing::deadline(), look)
+            .await
+            .unwrap_or_else(|_| panic!("{:?}", self.plane.drops(Some(network().vni))));
     }
 }
 
@@ -178,7 +179,7 @@ async fn who_does_not_own_a_machine_cannot_speak_for_it() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, stray).await.unwrap();
+    timeout(testing::deadline(), stray).await.unwrap();
     assert!(b.inbox.try_recv().is_err());
 }
 

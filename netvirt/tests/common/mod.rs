@@ -2,13 +2,11 @@
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
 
+use fabric::testing;
 use netvirt::netns::Netns;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
-
-pub const PATIENCE: Duration = Duration::from_secs(30);
 
 pub fn ip(arguments: &str) {
     let done = Command::new("ip").args(arguments.split_whitespace()).output().unwrap();
@@ -52,7 +50,7 @@ impl Host {
         let mut child = self.command(program).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let look = async { while !lines.next_line().await.unwrap().expect("it has ended").contains(ready) {} };
-        tokio::time::timeout(PATIENCE, look).await.expect("it does not begin");
+        tokio::time::timeout(testing::deadline(), look).await.expect("it does not begin");
         // The output is read to its end, since a process that writes to a closed pipe dies.
         tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
         child
@@ -60,8 +58,10 @@ impl Host {
 
     /// Runs a command inside; returns whether it succeeded, and its output.
     pub async fn try_run(&self, program: &str) -> (bool, String) {
-        let done =
-            tokio::time::timeout(PATIENCE, self.command(program).output()).await.expect("it does not end").unwrap();
+        let done = tokio::time::timeout(testing::deadline(), self.command(program).output())
+            .await
+            .expect("it does not end")
+            .unwrap();
         (done.status.success(), String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned())
     }
 

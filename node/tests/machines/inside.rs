@@ -6,11 +6,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use fabric::model::{HealthCheck, ImageConfig, Init, MachineState, Restart};
+use fabric::testing;
 use smartnode_runtime::{Launch, Runtime, SecretFiles};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::world::{PATIENCE, World, until};
+use crate::world::{World, until};
 
 fn words(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
@@ -177,8 +178,8 @@ async fn a_program_is_who_its_image_says_and_opens_its_streams_by_name() {
     stream.stdin.write_all(b"abc\n").await.unwrap();
     drop(std::mem::replace(&mut stream.stdin, Box::new(tokio::io::sink())));
     let (mut out, mut err) = (String::new(), String::new());
-    timeout(PATIENCE, stream.stdout.read_to_string(&mut out)).await.unwrap().unwrap();
-    timeout(PATIENCE, stream.stderr.read_to_string(&mut err)).await.unwrap().unwrap();
+    timeout(testing::deadline(), stream.stdout.read_to_string(&mut out)).await.unwrap().unwrap();
+    timeout(testing::deadline(), stream.stderr.read_to_string(&mut err)).await.unwrap().unwrap();
     assert_eq!((out.as_str(), err.as_str()), ("abc\nout\n33\n", "err\n"));
 
     let script = "df -k /dev/shm; ulimit -n; ulimit -Hn; cat /etc/hosts /proc/sys/net/core/somaxconn \

@@ -15,6 +15,11 @@ use crate::world::{World, boottime, until};
 const HEARTBEAT: &str = "while true; do read up rest < /proc/uptime; \
                          echo $up >> /beats; sleep 0.02; done";
 
+/// A lease that expires during the test, but leaves a loaded host enough time to start the machine.
+fn short_ttl() -> Duration {
+    LEASE_FREEZE_MARGIN + fabric::testing::scaled(Duration::from_secs(4))
+}
+
 fn exclusive(world: &World, ttl: Duration) -> Launch {
     let mut launch = world.script(1, HEARTBEAT);
     launch.spec.exclusive = true;
@@ -74,7 +79,7 @@ async fn what_forks_without_end_is_frozen_all_the_same() {
 #[ignore = "needs root and namespaces"]
 async fn a_lease_that_runs_out_freezes_in_time_and_a_renewal_thaws() {
     let world = World::new();
-    let launch = exclusive(&world, Duration::from_millis(2_200));
+    let launch = exclusive(&world, short_ttl());
     let deadline = launch.lease_deadline.unwrap();
     let id = world.start(&launch).await;
     world.expect(id, MachineState::Frozen).await;
@@ -101,9 +106,9 @@ async fn a_lease_that_runs_out_freezes_in_time_and_a_renewal_thaws() {
 #[ignore = "needs root and namespaces"]
 async fn a_renewal_never_undoes_a_freeze_by_order_nor_a_thaw_an_expired_lease() {
     let world = World::new();
-    let id = world.start(&exclusive(&world, Duration::from_millis(2_000))).await;
+    let id = world.start(&exclusive(&world, short_ttl())).await;
     world.runtime.freeze(id).await.unwrap();
-    world.runtime.renew(id, boottime() + Duration::from_millis(2_000), true).await.unwrap();
+    world.runtime.renew(id, boottime() + short_ttl(), true).await.unwrap();
     assert_eq!(world.runtime.status(id).await.unwrap().state, MachineState::Frozen);
     until("the lease has run out", async || observed(&world, id).await.frozen.by_lease).await;
     world.runtime.thaw(id).await.unwrap();
@@ -135,7 +140,7 @@ async fn a_deadline_that_is_taken_back_is_kept() {
 async fn a_machine_whose_supervisor_hangs_is_fenced_and_stopped_all_the_same() {
     let world = World::new();
     let hang = |id| kill(Pid::from_raw(world.supervisor(id)), Signal::SIGSTOP).unwrap();
-    let id = world.start(&exclusive(&world, Duration::from_secs(3))).await;
+    let id = world.start(&exclusive(&world, short_ttl())).await;
     hang(id);
     let deadline = observed(&world, id).await.lease_deadline.unwrap();
     until("the lease is over and it still beats", async || {
@@ -163,7 +168,7 @@ async fn a_machine_whose_supervisor_hangs_is_fenced_and_stopped_all_the_same() {
 #[ignore = "needs root and namespaces"]
 async fn what_its_lease_has_killed_has_not_ended_by_itself() {
     let world = World::new();
-    let launch = exclusive(&world, Duration::from_secs(3));
+    let launch = exclusive(&world, short_ttl());
     let (id, deadline) = (world.start(&launch).await, launch.lease_deadline.unwrap());
     // Its supervisor wakes when it is too late to freeze.
     let signal = |signal| kill(Pid::from_raw(world.supervisor(id)), signal).unwrap();

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use fabric::model::{MachineState, PortKind, Restart};
+use fabric::testing;
 use smartnode_runtime::session::{Files, Request};
 use smartnode_runtime::{Launch, LogQuery, LogSource, Runtime, RuntimeError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::world::{NOW, PATIENCE, World, until};
+use crate::world::{NOW, World, until};
 
 const COUNTER: &str = "i=0; while true; do i=$((i+1)); echo $i > /count; echo count $i; sleep 0.05; done";
 
@@ -138,7 +139,7 @@ async fn a_disk_is_kept_aside_once_somebody_has_written_to_it() {
     let files = Files { path: "/".into(), into: true, unpack: true, ..Files::default() };
     let copy = world.runtime.open_session(given, &Request::Files(files)).await.unwrap().program;
     drop(copy.stdin);
-    assert_eq!(timeout(PATIENCE, copy.exit).await.unwrap().unwrap(), 0);
+    assert_eq!(timeout(testing::deadline(), copy.exit).await.unwrap().unwrap(), 0);
     world.runtime.quarantine(given, NOW).await.unwrap();
     let kept: Vec<_> = world.runtime.kept_disks().await.unwrap().into_iter().map(|disk| disk.machine).collect();
     assert_eq!(kept, [ran, given]);
@@ -216,7 +217,7 @@ async fn a_port_inside_is_reached_from_outside() {
     let mut stream = world.runtime.connect(id, 8080).await.unwrap();
     stream.write_all(b"hello\n").await.unwrap();
     let mut answer = String::new();
-    timeout(PATIENCE, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
+    timeout(testing::deadline(), stream.read_to_string(&mut answer)).await.unwrap().unwrap();
     assert_eq!(answer, "you said hello\n");
     let error = world.runtime.connect(id, 8081).await.err().unwrap();
     assert!(matches!(error, RuntimeError::Connect { port: 8081, .. }), "{error}");
@@ -225,13 +226,13 @@ async fn a_port_inside_is_reached_from_outside() {
     let said = "x".repeat(60_000);
     stream.write_u16(60_000).await.unwrap();
     stream.write_all(said.as_bytes()).await.unwrap();
-    let mut answer = vec![0; timeout(PATIENCE, stream.read_u16()).await.unwrap().unwrap().into()];
+    let mut answer = vec![0; timeout(testing::deadline(), stream.read_u16()).await.unwrap().unwrap().into()];
     stream.read_exact(&mut answer).await.unwrap();
     assert!(answer == format!("you said {said}").into_bytes(), "{} bytes came back", answer.len());
     let error = world.runtime.datagrams(id, 8081).await.err().unwrap();
     assert!(matches!(error, RuntimeError::Connect { port: 8081, .. }), "{error}");
     world.runtime.stop(id, Duration::ZERO).await.unwrap();
-    assert!(timeout(PATIENCE, stream.read_u16()).await.unwrap().is_err(), "it ends with the machine");
+    assert!(timeout(testing::deadline(), stream.read_u16()).await.unwrap().is_err(), "it ends with the machine");
 }
 
 /// Tells each client its address as seen from inside, by TCP and UDP, and keeps the connection.
@@ -257,7 +258,7 @@ async fn a_program_sees_the_address_of_its_client() {
         let mut stream = world.runtime.connect_client(id, PortKind::Tcp, 8080, client).await.unwrap();
         let mut line = String::new();
         while !line.ends_with('\n') {
-            line.push(timeout(PATIENCE, stream.read_u8()).await.unwrap().unwrap().into());
+            line.push(timeout(testing::deadline(), stream.read_u8()).await.unwrap().unwrap().into());
         }
         open.push(stream);
         line.trim_end().to_owned()
@@ -274,7 +275,7 @@ async fn a_program_sees_the_address_of_its_client() {
     let client = Some("192.0.2.7:5000".parse().unwrap());
     let mut stream = world.runtime.connect_client(id, PortKind::Udp, 8080, client).await.unwrap();
     stream.write_all(&[0, 1, b'?']).await.unwrap();
-    let mut answer = vec![0; timeout(PATIENCE, stream.read_u16()).await.unwrap().unwrap().into()];
+    let mut answer = vec![0; timeout(testing::deadline(), stream.read_u16()).await.unwrap().unwrap().into()];
     stream.read_exact(&mut answer).await.unwrap();
     assert_eq!(answer, b"127.0.0.1");
 }
@@ -289,7 +290,7 @@ async fn exec_has_pipes_and_dies_with_its_caller() {
     stream.stdin.shutdown().await.unwrap();
     drop(std::mem::replace(&mut stream.stdin, Box::new(tokio::io::sink())));
     let mut out = String::new();
-    timeout(PATIENCE, stream.stdout.read_to_string(&mut out)).await.unwrap().unwrap();
+    timeout(testing::deadline(), stream.stdout.read_to_string(&mut out)).await.unwrap().unwrap();
     assert_eq!((out.as_str(), stream.exit.await), ("through the pipe", Ok(0)));
 
     let stream = world.runtime.exec(id, &["sleep".to_owned(), "1234".to_owned()]).await.unwrap();

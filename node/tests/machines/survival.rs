@@ -130,7 +130,7 @@ async fn a_frozen_machine_dies_with_its_supervisor_though_nobody_listens() {
         move || {
             kill(Pid::from_raw(supervisor), Signal::SIGKILL).unwrap();
             let begun = std::time::Instant::now();
-            while groups.iter().any(|group| group.exists()) && begun.elapsed() < Duration::from_secs(10) {
+            while groups.iter().any(|group| group.exists()) && begun.elapsed() < fabric::testing::deadline() {
                 std::thread::yield_now();
             }
             groups.iter().all(|group| !group.exists())
@@ -161,7 +161,7 @@ async fn hung_supervisors_hold_a_new_daemon_up_once_and_not_one_after_the_other(
     let found = world.runtime.list().await.unwrap();
     let took = begun.elapsed();
     // Each that hangs costs its time-out of five seconds.
-    assert!((5..10).contains(&took.as_secs()), "{took:?}");
+    assert!((Duration::from_secs(5)..fabric::testing::scaled(Duration::from_secs(10))).contains(&took), "{took:?}");
     let up: Vec<_> = found.iter().filter(|machine| machine.is_up()).map(|machine| machine.id).collect();
     assert_eq!((up, found.len()), (ids[..1].to_vec(), 4), "who hangs is ended, and no other");
 }

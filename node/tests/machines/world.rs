@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{ImageConfig, MachineSpec, MachineState, MachineStatus, Restart};
+use fabric::testing;
 use smartnode_runtime::absent::NoNetworks;
 use smartnode_runtime::container::{ContainerConfig, ContainerRuntime, machine_dir};
 use smartnode_runtime::{Launch, LogLine, LogQuery, Moment, Runtime, SecretFiles};
@@ -17,8 +18,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The cluster's time, for what is kept aside.
 pub const NOW: Moment = Moment { host: Duration::from_secs(1_800_000_000), ledger: Duration::from_secs(1_800_000_000) };
-/// A condition is waited for this long.
-pub const PATIENCE: Duration = Duration::from_secs(20);
 
 const PROGRAMS: [&str; 21] = [
     "sh", "sleep", "cat", "id", "ls", "touch", "mkdir", "head", "yes", "dd", "hostname", "stat", "perl", "mount",
@@ -93,7 +92,7 @@ impl World {
 
     /// Waits for a state.
     pub async fn expect(&self, id: MachineId, state: MachineState) -> MachineStatus {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + testing::deadline();
         let mut changes = self.runtime.watch();
         loop {
             let status = self.runtime.status(id).await.unwrap();
@@ -126,7 +125,12 @@ impl World {
             }
             false
         };
-        assert_eq!(timeout(PATIENCE, search).await, Ok(true), "no line {wanted:?}: {:?}", self.log(id).await);
+        assert_eq!(
+            timeout(testing::deadline(), search).await,
+            Ok(true),
+            "no line {wanted:?}: {:?}",
+            self.log(id).await
+        );
     }
 
     /// Runs a program inside: standard output and exit code.
@@ -135,9 +139,9 @@ impl World {
         let mut stream = self.runtime.exec(id, &argv).await.unwrap();
         let mut out = String::new();
         let mut err = String::new();
-        timeout(PATIENCE, stream.stdout.read_to_string(&mut out)).await.unwrap().unwrap();
-        timeout(PATIENCE, stream.stderr.read_to_string(&mut err)).await.unwrap().unwrap();
-        let code = timeout(PATIENCE, stream.exit).await.unwrap().unwrap();
+        timeout(testing::deadline(), stream.stdout.read_to_string(&mut out)).await.unwrap().unwrap();
+        timeout(testing::deadline(), stream.stderr.read_to_string(&mut err)).await.unwrap().unwrap();
+        let code = timeout(testing::deadline(), stream.exit).await.unwrap().unwrap();
         (if err.is_empty() { out } else { format!("{out}{err}") }, code)
     }
 
@@ -192,7 +196,7 @@ impl Drop for World {
                 let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
             }
         }
-        let deadline = std::time::Instant::now() + PATIENCE;
+        let deadline = std::time::Instant::now() + testing::deadline();
         while std::time::Instant::now() < deadline && !self.groups().is_empty() {
             for group in self.groups() {
                 for pid in fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default().lines() {
@@ -211,9 +215,9 @@ impl Drop for World {
 
 /// Waits until `condition` holds.
 pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + testing::deadline();
     while !condition().await {
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out: {what}");
         sleep(Duration::from_millis(5)).await;
     }
 }
@@ -239,7 +243,7 @@ fn make_image(root: &Path) {
             copy(Path::new(word), root);
         }
     }
-    let modules = Path::new("/usr/lib/x86_64-linux-gnu/perl-base");
+    let modules = PathBuf::from(format!("/usr/lib/{}-linux-gnu/perl-base", std::env::consts::ARCH));
     let to = root.join(modules.strip_prefix("/").unwrap());
     fs::create_dir_all(to.parent().unwrap()).unwrap();
     let copied = Command::new("cp").arg("-a").arg(modules).arg(to).status().unwrap();

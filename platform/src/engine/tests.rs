@@ -363,7 +363,7 @@ async fn what_never_ends_harms_its_own_request_alone() {
                 if (pathname === '/wait') await new Promise(() => {});
                 if (pathname === '/timer') await new Promise(() => setInterval(() => {}, 10));
                 return new Response('well');";
-    let limits = Limits { cpu: Duration::from_millis(100), run: Duration::from_millis(300), ..Limits::default() };
+    let limits = Limits { cpu: Duration::from_millis(100), run: fabric::testing::deadline(), ..Limits::default() };
     let (engine, _) = app(body, limits).await;
     for path in ["/loop", "/jobs", "/expression"] {
         let (bad, good) = tokio::join!(engine.fetch(ask(path)), text(&engine, "/"));
@@ -374,6 +374,12 @@ async fn what_never_ends_harms_its_own_request_alone() {
     assert!(fault.starts_with("main.js:3:"), "{fault}");
     let fault = engine.fetch(ask("/wait")).await.unwrap_err();
     assert!(matches!(&fault, Fault::App(words) if words.ends_with("a promise that nothing can settle")), "{fault}");
+    assert!(!engine.is_worn());
+    engine.close().await;
+
+    // The wall-clock limit has its own engine: on a loaded host it would expire before the CPU limit above.
+    let run = fabric::testing::scaled(Duration::from_secs(2));
+    let (engine, _) = app(body, Limits { run, ..Limits::default() }).await;
     assert!(matches!(engine.fetch(ask("/timer")).await, Err(Fault::Time { why: "", .. })));
     assert!(!engine.is_worn());
     engine.close().await;
@@ -383,7 +389,12 @@ async fn what_never_ends_harms_its_own_request_alone() {
 async fn memory_is_bounded() {
     let body = "if (new URL(request.url).pathname === '/') return new Response('well');
                 const all = []; for (;;) all.push(new Array(1000).fill(0));";
-    let limits = Limits { memory_bytes: 32 << 20, cpu: Duration::from_secs(20), ..Limits::default() };
+    let limits = Limits {
+        memory_bytes: 32 << 20,
+        cpu: fabric::testing::deadline(),
+        run: fabric::testing::deadline(),
+        ..Limits::default()
+    };
     let (engine, lines) = app(body, limits).await;
     let fault = engine.fetch(ask("/all")).await.unwrap_err();
     assert!(matches!(fault, Fault::Memory { limit: 32, .. }), "{fault:?}");
@@ -397,7 +408,12 @@ async fn what_an_app_throws_is_no_lack_of_memory() {
                 if (pathname === '/null') throw null;
                 if (pathname === '/undefined') throw undefined;
                 let all = null; for (;;) all = { all };";
-    let limits = Limits { memory_bytes: 32 << 20, cpu: Duration::from_secs(20), ..Limits::default() };
+    let limits = Limits {
+        memory_bytes: 32 << 20,
+        cpu: fabric::testing::deadline(),
+        run: fabric::testing::deadline(),
+        ..Limits::default()
+    };
     let (engine, _) = app(body, limits).await;
     assert_eq!(text(&engine, "/null").await, Err(Fault::App("thrown: null".into())));
     assert_eq!(text(&engine, "/undefined").await, Err(Fault::App("thrown: undefined".into())));

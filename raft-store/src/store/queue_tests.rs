@@ -228,7 +228,7 @@ fn other_tasks_go_on_while_something_waits_for_the_disk() {
         // There is a single worker, which runs the spawned tasks in turn.
         let (tell, told) = std::sync::mpsc::channel();
         runtime.spawn(async move { tell.send(()).unwrap() });
-        told.recv_timeout(std::time::Duration::from_secs(10)).unwrap_or_else(|_| panic!("{what} holds the worker"));
+        told.recv_timeout(fabric::testing::deadline()).unwrap_or_else(|_| panic!("{what} holds the worker"));
         assert!(!waiting.is_finished(), "{what} did not wait");
         drop(writing);
         runtime.block_on(waiting).unwrap();

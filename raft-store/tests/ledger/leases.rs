@@ -47,7 +47,7 @@ fn a_lease_protects_an_exclusive_machine_until_it_has_ended() {
                 Err(LedgerError::Refused(refusal)) => assert!(refusal.code.starts_with("lease-"), "{refusal}"),
                 Err(error) => panic!("{error}"),
             }
-            assert!(begun.elapsed() < LEASE_TTL * 3);
+            assert!(begun.elapsed() < fabric::testing::scaled(LEASE_TTL * 3));
             crate::common::poll_pause().await;
         };
         assert!(begun.elapsed() > LEASE_TTL - std::time::Duration::from_secs(1), "{:?}", begun.elapsed());
@@ -78,7 +78,7 @@ fn an_owner_that_says_what_runs_lives_though_its_leader_hears_nothing_else_of_it
         let ledger = cluster.ledger(leader);
         let begun = tokio::time::Instant::now();
         while !matches!(ledger.judge(id, false).await, Ok(Verdict::Expired { .. })) {
-            assert!(begun.elapsed() < LEASE_TTL * 3);
+            assert!(begun.elapsed() < fabric::testing::scaled(LEASE_TTL * 3));
             crate::common::poll_pause().await;
         }
         // The same command through another member.

@@ -33,7 +33,7 @@ async fn made(count: u8) -> Cluster {
 
 /// Recovers on the survivor that is allowed to, once no node hears a leader any more.
 async fn until_recovered(cluster: &Cluster, left: &[usize], dead: &BTreeSet<fabric::ids::NodeId>) -> usize {
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
+    let deadline = tokio::time::Instant::now() + fabric::testing::deadline();
     loop {
         for at in left {
             let ledger = cluster.ledger(*at);

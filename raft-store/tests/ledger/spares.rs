@@ -121,7 +121,8 @@ fn a_worker_s_linearizable_read_shows_what_became_of_its_machines() {
         let begun = tokio::time::Instant::now();
         cluster.ledger(3).wait_applied(index).await.unwrap();
         cluster.ledger(3).linearizable().await.unwrap();
-        assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
+        // Waiting for the feed would take 5 s, so the general deadline cannot be used here.
+        assert!(begun.elapsed() < fabric::testing::scaled(Duration::from_secs(4)), "{:?}", begun.elapsed());
         assert!(*cluster.ledger(3).changed().borrow() >= index);
 
         // A machine that the worker releases is missing in its view, but still exists.

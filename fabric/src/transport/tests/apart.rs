@@ -15,7 +15,7 @@ async fn another_daemon_of_ones_own_identity_is_asked_and_no_connection_suffers(
 
     let twin = cluster.start(b.key.clone(), loopback(), Duration::ZERO);
     assert_eq!(twin.id(), b.id());
-    let asked = twin.transport.ask_at(b.id(), b.addr(), ECHO, b"who is there?", 5 * SECOND).await;
+    let asked = twin.transport.ask_at(b.id(), b.addr(), ECHO, b"who is there?", deadline()).await;
     assert_eq!(asked.unwrap(), b"who is there?");
     let wrong = twin.transport.ask_at(a.id(), b.addr(), ECHO, b"x", 5 * SECOND).await;
     assert!(matches!(wrong, Err(CallError::Unreachable { .. })), "{wrong:?}");

@@ -39,7 +39,7 @@ impl Node {
     /// The next datagram of a peer.
     async fn frame(&mut self) -> (NodeId, Bytes) {
         loop {
-            match timeout(SECOND, self.frames.recv()).await.expect("nothing has come").unwrap() {
+            match timeout(deadline(), self.frames.recv()).await.expect("nothing has come").unwrap() {
                 Came::Datagram(from, datagram) => return (from, datagram),
                 Came::Rest => {}
             }
@@ -55,7 +55,7 @@ fn numbered(number: u32) -> Bytes {
 async fn datagrams_come_in_order_on_a_connection_of_their_own() {
     let cluster = Cluster::new();
     let (a, mut b) = cluster.pair();
-    let path = a.transport.data(b.id(), SECOND).await.unwrap();
+    let path = a.transport.data(b.id(), deadline()).await.unwrap();
     assert_eq!((path.peer(), path.is_live()), (b.id(), true));
     for number in 0..100 {
         path.send(numbered(number)).await.unwrap();
@@ -63,7 +63,7 @@ async fn datagrams_come_in_order_on_a_connection_of_their_own() {
     for number in 0..100 {
         assert_eq!(b.frame().await, (a.id(), numbered(number)));
     }
-    a.transport.call(b.id(), ECHO, vec![1], SECOND).await.unwrap();
+    a.transport.call(b.id(), ECHO, vec![1], deadline()).await.unwrap();
     let classes = |node: &Node| node.transport.peers().into_iter().map(|open| open.class).collect::<Vec<_>>();
     assert_eq!(classes(&a), [Class::Control, Class::Data]);
     assert!(path.state().sent > 0 && path.state().datagram_bytes > 1_000);
@@ -73,9 +73,9 @@ async fn datagrams_come_in_order_on_a_connection_of_their_own() {
 async fn both_ends_send_on_one_connection_and_what_had_come_is_told() {
     let cluster = Cluster::new();
     let (mut a, mut b) = cluster.pair();
-    a.transport.data(b.id(), SECOND).await.unwrap().send(numbered(1)).await.unwrap();
+    a.transport.data(b.id(), deadline()).await.unwrap().send(numbered(1)).await.unwrap();
     assert_eq!(b.frame().await, (a.id(), numbered(1)));
-    assert_eq!(timeout(SECOND, b.frames.recv()).await.unwrap(), Some(Came::Rest));
+    assert_eq!(timeout(deadline(), b.frames.recv()).await.unwrap(), Some(Came::Rest));
     b.transport.data_now(a.id()).expect("the one that was accepted").send(numbered(2)).await.unwrap();
     assert_eq!(a.frame().await, (b.id(), numbered(2)));
     assert_eq!(a.transport.peers().len(), 1);
@@ -85,7 +85,7 @@ async fn both_ends_send_on_one_connection_and_what_had_come_is_told() {
 async fn what_keeps_a_connection_alive_is_nobodys_and_what_is_too_large_is_told() {
     let cluster = Cluster::new();
     let (a, mut b) = cluster.pair();
-    let path = a.transport.data(b.id(), SECOND).await.unwrap();
+    let path = a.transport.data(b.id(), deadline()).await.unwrap();
     a.transport.shared.pool().ready(b.id(), Class::Data).unwrap().poke();
     assert_eq!(path.send(Bytes::from(vec![1; 65_000])).await, Err(DataError::TooBig));
     path.send(numbered(1)).await.unwrap();
@@ -98,13 +98,13 @@ async fn what_keeps_a_connection_alive_is_nobodys_and_what_is_too_large_is_told(
 async fn more_than_there_is_room_for_waits_and_nothing_is_dropped_before_it_is_sent() {
     let cluster = Cluster::new();
     let (a, mut b) = cluster.pair();
-    let path = a.transport.data(b.id(), SECOND).await.unwrap();
+    let path = a.transport.data(b.id(), deadline()).await.unwrap();
     // Four times the size of quinn's buffer: without waiting, quinn would drop three quarters.
     for number in 0..1_000 {
         path.send([&numbered(number)[..], &[0; 1_000]].concat().into()).await.unwrap();
     }
     let last = async { while b.frame().await.1[..5] != numbered(999) {} };
-    timeout(5 * SECOND, last).await.expect("the last one has got lost");
+    timeout(deadline(), last).await.expect("the last one has got lost");
     let sent = a.transport.shared.pool().ready(b.id(), Class::Data).unwrap().connection.stats().frame_tx.datagram;
     assert!(sent >= 1_000, "{sent}");
 }
@@ -113,10 +113,10 @@ async fn more_than_there_is_room_for_waits_and_nothing_is_dropped_before_it_is_s
 async fn a_taker_that_waits_for_time_is_asked_again_though_nothing_comes() {
     let cluster = Cluster::new();
     let (a, mut b) = cluster.pair();
-    a.transport.data(b.id(), SECOND).await.unwrap().send(Bytes::from_static(IMPATIENT)).await.unwrap();
+    a.transport.data(b.id(), deadline()).await.unwrap().send(Bytes::from_static(IMPATIENT)).await.unwrap();
     assert_eq!(b.frame().await.1, IMPATIENT);
     for _ in 0..4 {
-        assert_eq!(timeout(SECOND, b.frames.recv()).await.unwrap(), Some(Came::Rest));
+        assert_eq!(timeout(deadline(), b.frames.recv()).await.unwrap(), Some(Came::Rest));
     }
 }
 
@@ -126,7 +126,7 @@ async fn a_peer_out_of_reach_is_reached_through_another_one_until_it_answers_its
     let ((a, mut b), c) = (cluster.pair(), cluster.node());
     for (one, other) in [(&a, &c), (&b, &c), (&c, &a), (&c, &b)] {
         one.knows(other);
-        one.transport.call(other.id(), ECHO, vec![1], SECOND).await.unwrap();
+        one.transport.call(other.id(), ECHO, vec![1], deadline()).await.unwrap();
     }
     // A socket that receives everything and answers nothing.
     let deaf = HostUdp.bind(loopback()).unwrap();
@@ -144,5 +144,5 @@ async fn a_peer_out_of_reach_is_reached_through_another_one_until_it_answers_its
             tokio::task::yield_now().await;
         }
     };
-    timeout(DIRECT_AGAIN + 5 * SECOND, directly).await.expect("it is reached directly again");
+    timeout(DIRECT_AGAIN + deadline(), directly).await.expect("it is reached directly again");
 }

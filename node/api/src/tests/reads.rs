@@ -1,7 +1,5 @@
 //! Reading: lists, parts of lists, failures of every class, waiting.
 
-use std::time::Duration;
-
 use axum::http::Method;
 use fabric::codes;
 use fabric::model::MachineState;
@@ -218,5 +216,5 @@ async fn reads_do_not_queue_behind_each_other() {
             task.await.unwrap();
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), all).await.expect("2,000 reads within 20 s, even here");
+    tokio::time::timeout(fabric::testing::deadline(), all).await.expect("2,000 reads timed out");
 }

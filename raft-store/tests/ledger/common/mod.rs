@@ -15,6 +15,7 @@ use fabric::model::{Capacity, MachineSpec, Name, NodeRecord, Quota, Role};
 use fabric::rpc::{CallError, Kind, Peer, Router, Rpc};
 use fabric::seams::real::{HostUdp, KernelClock};
 use fabric::seams::{Clock, Entropy, Seams};
+use fabric::testing;
 use raft_store::command::{Actor, Ca, Command, PlaceItem};
 use raft_store::ledger::{
     Ledger, LedgerConfig, LedgerError, LedgerStatus, Part, Registration, StartError, Surroundings,
@@ -23,9 +24,6 @@ use raft_store::limits::FEATURE_LEVEL;
 use raft_store::state::State;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-
-/// Longest time that a test waits.
-pub const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs a test on one thread, in real time.
 pub fn run(test: impl Future<Output = ()>) {
@@ -40,12 +38,12 @@ pub async fn poll_pause() {
 
 /// Waits until `look` returns a value.
 pub async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + testing::deadline();
     loop {
         if let Some(found) = look() {
             return found;
         }
-        assert!(tokio::time::Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
+        assert!(tokio::time::Instant::now() < deadline, "timed out: {what}");
         poll_pause().await;
     }
 }
