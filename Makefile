@@ -1,51 +1,88 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo test test-all proofs test-console test-api test-guests chaos chaos-vm bench bench-overlay peers build package test-package sim swarm mutants fmt setup tools browser clients virtual clean
+.PHONY: help demo demo-release test test-e2e unit lint check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm bench bench-overlay peers build package test-package sim swarm mutants fmt setup tools browser clients virtual clean
+
+# Checks the host, then installs the given groups of scripts/setup.
+prepare = @./scripts/preflight $@ $(1) && ./scripts/setup $(1)
+unless_rootless = $(if $(filter 1,$(ROOTLESS)),,$(1))
 
 help: ## this list
-	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
+	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
 
-demo: setup ## build, then a throw-away fabric of three nodes: join, run, fail over
+demo: ## quick build, then a temporary three-node cluster: join, run, fail over (root; ROOTLESS=1 for a reduced demo)
+	$(call prepare,compiler $(call unless_rootless,demo))
+	./scripts/cargo-quick demo
+	target/debug/smartnode demo
+
+demo-release: ## the demo with an optimized build
+	$(call prepare,compiler $(call unless_rootless,demo))
 	cargo build --release --locked -p smartnode
 	target/release/smartnode demo
 
-test: setup tools browser clients virtual ## formatting, lints, licences, all tests, the simulator's determinism check and a short swarm
-	./scripts/test
+test: ## formatting, lints, licences, unit tests, the simulator and core end-to-end tests (root; ROOTLESS=1 for a subset)
+	$(call prepare,packages tools linters clients)
+	./scripts/test quick
+
+test-e2e: ## the other cluster tests, Chromium and QEMU (root)
+	$(call prepare,packages nextest clients $(call unless_rootless,browser virtual))
+	./scripts/test e2e
 
 test-all: export SMARTNODE_TEST_ALL = 1
-test-all: test ## the same, with all that its longest tests can do
+test-all: ## test, test-e2e and proofs, with the longest tests at full size (root)
+	$(call prepare,packages tools linters clients $(call unless_rootless,browser releases databases runtimes outside images cloud))
+	./scripts/test all
 
-proofs: setup tools browser ## databases and a shop that lose their hosts, images and runtimes of others: minutes each; ONLY=name for one (root)
+unit: ## unit tests of one package: P=package, ONLY=filter
+	$(if $(P),,$(error no package given; usage: make unit P=PACKAGE [ONLY=FILTER]))
+	@./scripts/setup compiler nextest
+	PATH="$$PWD/target/tools/nextest/bin:$$PATH" ./scripts/cargo-quick unit $(P) $(ONLY)
+
+lint: ## lint shell and JavaScript files
+	@./scripts/setup linters
+	./scripts/lint
+
+check-arm64: ## cross-build for ARM64, and run that binary as a witness under qemu-user
+	@./scripts/setup arm64
+	./scripts/cargo-arm64 build --locked -p smartnode --bin smartnode
+	./scripts/cargo-quick demo
+	./scripts/test-witness target/debug/smartnode \
+	  qemu-aarch64 -L /usr/aarch64-linux-gnu target/arm64/aarch64-unknown-linux-gnu/debug/smartnode
+
+proofs: ## databases and a shop that lose their hosts, images and runtimes of others: minutes each; ONLY=name for one (root)
 	./scripts/proofs $(ONLY)
 
-test-console: setup tools browser ## the console in Chromium, through deaths and partitions (root); SCREENS=1 writes the pictures of docs/console.md
+test-console: ## the console in Chromium, through deaths and partitions (root); SCREENS=1 writes the pictures of docs/console.md
+	@./scripts/setup packages nextest browser
 	$(if $(SCREENS),SMARTNODE_WRITE_SCREENS=1) ./scripts/test-console
 
-test-guests: setup ## what becomes of machines when hosts reboot, lose power, are cloned (root; some minutes); ONLY=name for one story
-	@./scripts/setup guests
+test-guests: ## what becomes of machines when hosts reboot, lose power, are cloned (root; some minutes); ONLY=name for one story
+	@./scripts/setup packages guests
 	./scripts/guests/run $(PROGRAM)
 
 chaos: setup ## real nodes under seeded faults, with a report in target/chaos (root; two minutes a seed); FROM=n, SEEDS=n, SECONDS=n
 	./scripts/chaos $(or $(FROM),1) $(or $(SEEDS),2) $(or $(SECONDS),60)
 
-chaos-vm: setup ## the same on three emulated hosts with systemd and the package (root; ten minutes a seed)
-	@./scripts/setup guests
+chaos-vm: ## the same on three emulated hosts with systemd and the package (root; ten minutes a seed)
+	@./scripts/setup packages guests
 	cargo build --release --locked -p smartnode
 	./scripts/chaos guests $(or $(FROM),1) $(or $(SEEDS),1) $(or $(SECONDS),120)
 
-test-api: setup ## compares the admin API with its description, by schemathesis (root)
+test-api: ## compares the admin API with its description, by schemathesis (root)
+	@./scripts/setup packages api
 	./scripts/test-api
 
-bench: setup peers browser virtual ## figures beside those of etcd, serf, LXD and podman; ROW=name for one row, RECORD=1 writes docs/figures.md
+bench: ## figures beside those of etcd, serf, LXD and podman; ROW=name for one row, RECORD=1 writes docs/figures.md
+	@./scripts/setup packages peers browser virtual
 	cargo build --release --locked -p smartnode
 	cargo build --profile swarm --locked -p smartnode-sim
 	cargo bench --locked -p smartnode-tests --bench fabric -- $(ROW) $(if $(RECORD),--record)
 
-bench-overlay: setup ## figures of overlay networks alone, beside those of other tunnels; RECORD=1 writes docs/figures.md
-	@./scripts/setup tunnels
+bench-overlay: ## figures of overlay networks alone, beside those of other tunnels; RECORD=1 writes docs/figures.md
+	@./scripts/setup packages tunnels
 	cargo bench --locked -p smartnode-tests --bench fabric -- overlay $(if $(RECORD),--record)
 
-build: ## the binary, optimised, and its line numbers in a file beside it
+build: ## the binary, optimized and stripped, and its symbols in a file beside it
+	@./scripts/setup compiler
 	./scripts/build
 
 package: ## the Debian package, in target/
