@@ -1,10 +1,11 @@
 //! Reads OCI manifests and indexes, and accepts only those of images.
 
-use oci_spec::image::{Descriptor, ImageIndex, ImageManifest, MediaType};
-
+use super::manifest::{Descriptor, ImageIndex, ImageManifest};
 use super::take::TakeError;
 use crate::images::image::SourceLayerV1;
 
+/// The media type of an image configuration.
+const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 /// Docker's name for an image configuration.
 const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json";
 
@@ -28,13 +29,13 @@ impl Document {
         }
         let manifest: ImageManifest = serde_json::from_slice(json)
             .map_err(|error| TakeError::Document(format!("its manifest cannot be read: {error}")))?;
-        let kind = manifest.config().media_type();
-        if *kind != MediaType::ImageConfig && *kind != MediaType::from(DOCKER_CONFIG) {
+        let kind = &manifest.config.media_type;
+        if kind != OCI_CONFIG && kind != DOCKER_CONFIG {
             return Err(TakeError::Document(format!("it is no image: its configuration is of type {kind}")));
         }
-        let is_encrypted = |layer: &&Descriptor| layer.media_type().to_string().ends_with("encrypted");
-        if let Some(layer) = manifest.layers().iter().find(is_encrypted) {
-            return Err(TakeError::Document(format!("its layer {} is encrypted", layer.digest())));
+        let is_encrypted = |layer: &&Descriptor| layer.media_type.ends_with("encrypted");
+        if let Some(layer) = manifest.layers.iter().find(is_encrypted) {
+            return Err(TakeError::Document(format!("its layer {} is encrypted", layer.digest)));
         }
         Ok(Document::Image(Box::new(manifest)))
     }
@@ -42,9 +43,8 @@ impl Document {
 
 /// The layers of an image, lowest first. Alternative URLs of a layer are ignored.
 pub fn layers(manifest: &ImageManifest) -> Vec<SourceLayerV1> {
-    let layer =
-        |layer: &Descriptor| SourceLayerV1 { digest: layer.digest().to_string(), size: layer.size(), known: None };
-    manifest.layers().iter().map(layer).collect()
+    let layer = |layer: &Descriptor| SourceLayerV1 { digest: layer.digest.clone(), size: layer.size, known: None };
+    manifest.layers.iter().map(layer).collect()
 }
 
 /// The path of a blob in an OCI layout.

@@ -11,6 +11,7 @@ pub mod feed;
 pub mod flatten;
 pub mod layer;
 pub mod limits;
+pub mod manifest;
 pub mod members;
 pub mod packed;
 pub mod pax;

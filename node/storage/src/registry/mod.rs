@@ -12,6 +12,7 @@ mod platform;
 mod pull;
 mod reach;
 mod reference;
+mod syntax;
 
 pub use crate::oci::take::TakeError;
 pub(crate) use client::connect_to;

@@ -3,9 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use oci_spec::image::Descriptor;
-
 use crate::images::config::goarch;
+use crate::oci::manifest::Descriptor;
 
 /// A processor as registries name it; the operating system is Linux.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,14 +47,14 @@ impl Platform {
     /// When none runs on this platform.
     pub fn choose<'a>(&self, images: &'a [Descriptor]) -> Result<&'a Descriptor, Vec<String>> {
         let named = |image: &Descriptor| {
-            let platform = image.platform().as_ref()?;
-            let variant = platform.variant().clone().unwrap_or_default();
-            (platform.os().to_string() == "linux").then(|| (platform.architecture().to_string(), variant))
+            let platform = image.platform.as_ref()?;
+            let variant = platform.variant.clone().unwrap_or_default();
+            (platform.os == "linux").then(|| (platform.architecture.clone(), variant))
         };
         let suits = |image: &&Descriptor| named(image).and_then(|(name, variant)| self.suits(&name, &variant));
         let best = images.iter().filter(|image| suits(image).is_some()).max_by_key(suits);
         // An index with a single image need not name its platform.
-        let only = images.first().filter(|image| images.len() == 1 && image.platform().is_none());
+        let only = images.first().filter(|image| images.len() == 1 && image.platform.is_none());
         best.or(only).ok_or_else(|| {
             let text = |(architecture, variant)| Platform { architecture, variant }.to_string();
             images.iter().filter_map(named).map(text).collect()

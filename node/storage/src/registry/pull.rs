@@ -54,7 +54,7 @@ struct FoundManifest {
     /// The digest to which the reference itself refers, which may be that of an index.
     named: String,
     digest: String,
-    manifest: Box<oci_spec::image::ImageManifest>,
+    manifest: Box<crate::oci::manifest::ImageManifest>,
 }
 
 async fn find(registry: &Registry, reference: &Reference, platform: &Platform) -> Result<FoundManifest, TakeError> {
@@ -72,9 +72,9 @@ async fn find(registry: &Registry, reference: &Reference, platform: &Platform) -
             Document::Image(manifest) => return Ok(FoundManifest { named, digest, manifest }),
             Document::Index(index) => index,
         };
-        let chosen = platform.choose(index.manifests());
+        let chosen = platform.choose(&index.manifests);
         let chosen = chosen.map_err(|there| TakeError::Platform { wanted: platform.clone(), there })?;
-        (version, size) = (chosen.digest().to_string(), Some(chosen.size()));
+        (version, size) = (chosen.digest.clone(), Some(chosen.size));
     }
     Err(TakeError::Document(format!("its indexes name each other more than {INDEX_DEPTH_MAX} times")))
 }
@@ -141,12 +141,12 @@ async fn take(store: &Store, ask: &Pull, patience: Patience, tell: Tell) -> Resu
     if layers.len() > LAYERS_MAX {
         return Err(TakeError::Document(format!("it has {} layers, at most {LAYERS_MAX} are taken", layers.len())));
     }
-    let source = found.manifest.config();
+    let source = &found.manifest.config;
     let mut origin = OriginV1 {
         reference: ask.reference.to_string(),
         named: found.named,
         manifest: found.digest,
-        config: source.digest().to_string(),
+        config: source.digest.clone(),
         layers,
         left_out: 0,
     };
@@ -155,7 +155,7 @@ async fn take(store: &Store, ask: &Pull, patience: Patience, tell: Tell) -> Resu
         return Ok(image);
     }
     let config = registry.blob(&origin.config, CONFIG_BYTES_MAX).await?;
-    if !is_sum_of(&origin.config, &config) || config.len() as u64 != source.size() {
+    if !is_sum_of(&origin.config, &config) || config.len() as u64 != source.size {
         return Err(TakeError::Forged { what: "the configuration", digest: origin.config });
     }
     config_for(&platform, &config)?;

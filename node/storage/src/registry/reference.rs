@@ -6,19 +6,18 @@ use std::str::FromStr;
 use fabric::ids::Digest;
 use fabric::limits::NAME_BYTES_MAX;
 use fabric::model::Name;
-use oci_spec::distribution;
 use reqwest::Url;
 use thiserror::Error;
 
-/// The registry of names that contain none.
-const HUB: &str = "docker.io";
+use super::syntax::{HUB, Parts};
+
 /// The host of Docker Hub's API.
 const HUB_HOST: &str = "registry-1.docker.io";
 
 /// The name of an image in a registry.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Reference {
-    parsed: distribution::Reference,
+    parsed: Parts,
     plain_http: bool,
 }
 
@@ -40,11 +39,11 @@ impl FromStr for Reference {
             Some(name) => (true, name),
             None => (false, text.strip_prefix("https://").or(text.strip_prefix("docker://")).unwrap_or(text)),
         };
-        match distribution::Reference::try_from(name) {
+        match name.parse() {
             Ok(parsed) => Ok(Reference { parsed, plain_http }),
             Err(error) => {
                 let lower = name.to_lowercase();
-                let why = match lower != name && distribution::Reference::try_from(lower.as_str()).is_ok() {
+                let why = match lower != name && lower.parse::<Parts>().is_ok() {
                     true => format!("names are written in lower case: {lower}"),
                     false => format!("{error}; expected [REGISTRY/]NAME[:TAG][@sha256:DIGEST], for example nginx:1.27"),
                 };
@@ -64,22 +63,22 @@ impl fmt::Display for Reference {
 impl Reference {
     /// The registry, as users and credentials name it: `docker.io`, `localhost:5000`.
     pub fn registry(&self) -> &str {
-        self.parsed.registry()
+        &self.parsed.registry
     }
 
     /// Path of the image in its registry: `library/nginx`.
     pub fn repository(&self) -> &str {
-        self.parsed.repository()
+        &self.parsed.repository
     }
 
     /// The digest that the image must have, if the reference has one.
     pub fn digest(&self) -> Option<&str> {
-        self.parsed.digest()
+        self.parsed.digest.as_deref()
     }
 
     /// The version to request from the registry: the digest, or else the tag.
     pub fn version(&self) -> &str {
-        self.digest().or(self.parsed.tag()).unwrap_or("latest")
+        self.digest().or(self.parsed.tag.as_deref()).unwrap_or("latest")
     }
 
     /// Whether it is pulled without TLS: only if it was written with `http://`.

@@ -1,6 +1,5 @@
 //! Selects the parts of an archive that make up the requested image. Pure.
 
-use oci_spec::image::{Descriptor, ImageIndex, ImageManifest};
 use serde::Deserialize;
 
 use super::{Archive, ArchiveLayer, Import};
@@ -10,6 +9,7 @@ use crate::images::limits::LAYERS_MAX;
 use crate::oci::document::{Document, blob, layers};
 use crate::oci::layer::ReadLayer;
 use crate::oci::limits::INDEX_DEPTH_MAX;
+use crate::oci::manifest::{Descriptor, ImageIndex, ImageManifest};
 use crate::oci::sum::{is_sum_of, sha256};
 use crate::oci::take::{TakeError, config_for};
 use crate::registry::{Platform, Reference};
@@ -82,15 +82,15 @@ fn reference(name: Option<&String>) -> String {
 }
 
 fn notes(image: &Descriptor) -> Vec<String> {
-    let notes = image.annotations().as_ref();
+    let notes = image.annotations.as_ref();
     NAMES.iter().filter_map(|key| notes?.get(*key).cloned()).collect()
 }
 
 fn of_layout(mut archive: Archive, index: &ImageIndex, ask: &Import, platform: &Platform) -> Result<Chosen, TakeError> {
-    let images = named(index.manifests().clone(), notes, ask)?;
+    let images = named(index.manifests.clone(), notes, ask)?;
     let first = images.first().ok_or_else(|| lacks("an image"))?;
     // The index may list one image several times, for several platforms or with several names.
-    let same = images.iter().all(|image| image.digest() == first.digest());
+    let same = images.iter().all(|image| image.digest == first.digest);
     if !same && images.iter().any(|image| notes(image) != notes(first)) {
         return Err(several(images.iter().filter_map(|image| notes(image).into_iter().next())));
     }
@@ -106,17 +106,17 @@ fn of_layout(mut archive: Archive, index: &ImageIndex, ask: &Import, platform: &
                 manifest = Some(found);
                 break;
             }
-            Document::Index(index) => chosen = choose(index.manifests())?,
+            Document::Index(index) => chosen = choose(&index.manifests)?,
         }
     }
     let manifest: Box<ImageManifest> = manifest.ok_or_else(|| lacks("a manifest"))?;
-    let config = document(&archive, manifest.config(), "the configuration")?;
+    let config = document(&archive, &manifest.config, "the configuration")?;
     config_for(platform, &config)?;
     let origin = OriginV1 {
         reference: reference(notes(&named).first()),
-        named: named.digest().to_string(),
-        manifest: chosen.digest().to_string(),
-        config: manifest.config().digest().to_string(),
+        named: named.digest.clone(),
+        manifest: chosen.digest.clone(),
+        config: manifest.config.digest.clone(),
         layers: layers(&manifest),
         left_out: 0,
     };
@@ -130,9 +130,9 @@ fn of_layout(mut archive: Archive, index: &ImageIndex, ask: &Import, platform: &
 
 /// A document from a layout, after its digest and size were verified.
 fn document(archive: &Archive, named: &Descriptor, what: &'static str) -> Result<Vec<u8>, TakeError> {
-    let digest = named.digest().to_string();
+    let digest = named.digest.clone();
     let document = archive.documents.get(&blob(&digest)).ok_or_else(|| lacks(&format!("{what}, {digest}")))?;
-    match is_sum_of(&digest, document) && document.len() as u64 == named.size() {
+    match is_sum_of(&digest, document) && document.len() as u64 == named.size {
         true => Ok(document.clone()),
         false => Err(TakeError::Forged { what, digest }),
     }
