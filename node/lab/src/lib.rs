@@ -15,6 +15,9 @@ use std::process::{Child, Command, Output, Stdio};
 
 use thiserror::Error;
 
+pub mod counter;
+pub mod customers;
+pub mod outside;
 pub mod processes;
 
 /// Most hosts in one lab.
@@ -90,6 +93,8 @@ pub struct Host {
     pub log: PathBuf,
     /// The program of its daemon and clients: a cluster may have nodes of several versions.
     pub program: PathBuf,
+    /// A directory from which the daemon reads `loadavg` and `pressure/*` instead of `/proc`.
+    pub load_dir: Option<PathBuf>,
     namespace: Option<String>,
     daemon: Option<Child>,
 }
@@ -173,7 +178,16 @@ impl Lab {
         let made = namespace.clone();
         // Listed before it is complete, so that it is removed even if a later step fails.
         let program = self.program.clone();
-        self.hosts.push(Host { name, address: address.into(), data_dir, log, program, namespace, daemon: None });
+        self.hosts.push(Host {
+            name,
+            address: address.into(),
+            data_dir,
+            log,
+            program,
+            load_dir: None,
+            namespace,
+            daemon: None,
+        });
         if let Some(namespace) = made {
             let (switch, up) = (self.switch(), format!("v{number}"));
             ip(&format!("netns add {namespace}"))?;
@@ -352,6 +366,9 @@ impl Host {
             if key.as_encoded_bytes().starts_with(b"SMARTNODE_") && key != "SMARTNODE_LOG" {
                 command.env_remove(key);
             }
+        }
+        if let Some(directory) = &self.load_dir {
+            command.env("SMARTNODE_TEST_LOAD_DIR", directory);
         }
         command
     }

@@ -4,12 +4,16 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
+use fabric::testing::deadline;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use smartnode_tests::{poll, smartnode};
+
+fn timeout() -> String {
+    format!("{}s", deadline().as_secs())
+}
 
 /// Everything on the host that belongs to a demo: its namespaces, directory and processes have its process id in their
 /// names.
@@ -51,11 +55,14 @@ fn groups(pid: u32) -> Vec<PathBuf> {
 #[ignore = "needs root and namespaces"]
 fn the_demo_shows_everything_and_leaves_nothing() {
     let mut demo = Command::new(smartnode());
-    demo.args(["demo", "-o", "json"]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    demo.args(["demo", "--timeout", &timeout(), "-o", "json"])
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let demo = demo.spawn().unwrap();
     let pid = demo.id();
     let (waiting, mut seen) = (std::thread::spawn(|| demo.wait_with_output().unwrap()), BTreeSet::new());
-    poll::until("the demo ends", Duration::from_secs(400), || {
+    poll::within("the demo ends", 4 * deadline(), || {
         seen.extend(groups(pid));
         waiting.is_finished().then_some(())
     });
@@ -66,6 +73,7 @@ fn the_demo_shows_everything_and_leaves_nothing() {
     for key in ["join_ms", "machine_start_ms", "detect_ms", "failover_ms", "move_outage_ms"] {
         assert!(report[key].is_u64(), "{key} is missing in {report}\n{said}");
     }
+    assert_eq!(said.contains("unoptimized build"), cfg!(debug_assertions), "{said}");
     assert_eq!(traces(pid), BTreeSet::new());
     assert!(!seen.is_empty() && !seen.iter().any(|group| group.exists()), "{seen:?}");
 }
@@ -74,7 +82,7 @@ fn the_demo_shows_everything_and_leaves_nothing() {
 #[ignore = "needs root and namespaces"]
 fn customers_of_the_shop_notice_no_update() {
     let mut demo = Command::new(smartnode());
-    let demo = demo.args(["demo", "--app", "--timeout", "120s", "-o", "json"]).stdin(Stdio::null());
+    let demo = demo.args(["demo", "--app", "--timeout", &timeout(), "-o", "json"]).stdin(Stdio::null());
     let output = demo.output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");
@@ -92,10 +100,10 @@ fn an_interrupted_demo_leaves_nothing() {
     let mut demo = demo.arg("demo").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let pid = demo.id();
     let daemons = || traces(pid).iter().filter(|trace| trace.starts_with("process")).count();
-    poll::until("two nodes run", Duration::from_secs(30), || (daemons() >= 2).then_some(()));
+    poll::until("two nodes run", || (daemons() >= 2).then_some(()));
     kill(Pid::from_raw(pid as i32), Signal::SIGINT).unwrap();
     let ended = || demo.try_wait().unwrap();
-    let (status, _) = poll::until("it ends", Duration::from_secs(30), ended);
+    let (status, _) = poll::until("it ends", ended);
     assert_eq!(status.code(), Some(1));
     assert_eq!(traces(pid), BTreeSet::new());
 }

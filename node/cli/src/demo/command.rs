@@ -1,21 +1,30 @@
 //! `demo`.
 
+use std::io::Write;
+
 use smartnode_settings::error::CliError;
 
 use crate::demo::{self, Options};
 use crate::flags::Global;
 use crate::output;
 
+const UNOPTIMIZED: &str = "These timings come from an unoptimized build. For the optimized one, run: make demo-release";
+
 /// `demo`.
 pub async fn run(global: &Global, app: bool) -> Result<(), CliError> {
     let options = Options { patience: global.timeout, quiet: global.quiet };
     if app {
         let report = demo::run_shop(options).await?;
-        return output::one(global.output, &report, "demo", || output::table(&["what", "measured"], &report.rows()));
+        output::one(global.output, &report, "demo", || output::table(&["step", "measured"], &report.rows()))?;
+    } else {
+        let report = demo::run(options).await?;
+        output::one(global.output, &report, "demo", || {
+            let left_out: String = report.left_out.iter().map(|words| format!("\n{words}\n")).collect();
+            output::table(&["step", "time"], &report.rows()) + &left_out
+        })?;
     }
-    let report = demo::run(options).await?;
-    output::one(global.output, &report, "demo", || {
-        let left_out: String = report.left_out.iter().map(|words| format!("\n{words}\n")).collect();
-        output::table(&["what", "took"], &report.rows()) + &left_out
-    })
+    if cfg!(debug_assertions) && !global.quiet {
+        writeln!(anstream::stderr(), "\n{UNOPTIMIZED}")?;
+    }
+    Ok(())
 }

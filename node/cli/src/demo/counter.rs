@@ -1,6 +1,6 @@
-//! The program of the demo's machine: an HTTP server that stores the number of its requests in a file.
+//! `smartnode counter-server`: an HTTP server that stores the number of its requests in a file.
 //!
-//! It is a hidden command of this binary (`smartnode counter-server`), so that the demo needs no other program. The
+//! Benchmarks run this hidden command, and so does the demo on a host without Perl (`smartnode_lab::counter`). The
 //! number is on disk before the answer is sent, so no client sees the same number twice. `/metrics` returns it as the
 //! metric `requests`.
 #![expect(clippy::disallowed_methods, reason = "a tenant's program inside a machine, no part of a node")]

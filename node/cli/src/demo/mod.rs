@@ -6,9 +6,7 @@
 
 pub mod command;
 pub mod counter;
-pub mod customers;
 mod fabric;
-pub mod outside;
 mod report;
 mod shop;
 mod story;

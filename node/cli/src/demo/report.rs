@@ -47,15 +47,15 @@ impl Report {
             let time = millis.map_or_else(|| "not on this host".into(), time);
             rows.push(vec![what.to_owned(), time]);
         };
-        row("found a cluster (init to ready)", Some(self.init_ms));
+        row("create a cluster (init to ready)", Some(self.init_ms));
         row("join a node (to schedulable, the slower of two)", Some(self.join_ms));
         row("tolerate the loss of any one node (after the last join)", Some(self.tolerance_ms));
         row("pack an image from this host", self.image_ms);
         row("start a machine (create to running)", self.machine_start_ms);
-        row("notice a dead node (kill to both survivors sure)", Some(self.detect_ms));
+        row("detect a dead node (kill to down on both survivors)", Some(self.detect_ms));
         row("write again (kill to acknowledged)", Some(self.write_failover_ms));
-        row("serve elsewhere (kill to first good answer outside)", self.failover_ms);
-        row("take the node back (start to alive everywhere)", Some(self.return_ms));
+        row("fail over (kill to first response from another node)", self.failover_ms);
+        row("restart the node (start to alive everywhere)", Some(self.return_ms));
         row("move the machine (request to done)", self.move_ms);
         row("outage of the move, as seen outside", self.move_outage_ms);
         rows

@@ -12,10 +12,10 @@ use axum::http::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
 use smartnode_api::types::{Answer, CreateImage, CreateTenant, Image, RolloutState, Service, Tenant};
+use smartnode_lab::customers::{Customers, Tally};
 use smartnode_platform::program::Program;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::customers::{Customers, Tally};
 use super::fabric::{Fabric, NODES};
 use super::report::{Report, time};
 use super::story::{TENANT, assemble, millis};

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use axum::http::Method;
 use serde_json::json;
 use smartnode_api::types::*;
-use smartnode_lab::Isolation;
+use smartnode_lab::outside::{self, Outside};
+use smartnode_lab::{Isolation, counter};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::fabric::{Fabric, NODES, lab_failed, schedulable};
-use super::outside::{self, Outside};
 use super::report::Report;
 
 /// Name of the demo's tenant.
@@ -22,6 +22,8 @@ pub const TENANT: &str = "demo";
 const MACHINE: &str = "counter";
 /// Port of the machine, inside it and published.
 const PORT: u16 = 8080;
+/// The file in which the machine stores its request count.
+const COUNT_FILE: &str = "/data/count";
 /// Path of the machine in the API.
 const MACHINE_PATH: &str = "/v1/tenants/demo/machines/counter";
 /// Most bytes of the machine's answer.
@@ -48,7 +50,7 @@ pub async fn tell(fabric: &mut Fabric, program: &Path, left_out: Vec<String>) ->
     assemble(fabric, &mut report).await?;
     let tenant = CreateTenant { name: TENANT.into(), ..Default::default() };
     let _: Tenant = fabric.client(1).send(Method::POST, "/v1/tenants", &tenant).await?;
-    fabric.voice.say("the tenant demo is made, through n2: any node takes any request");
+    fabric.voice.say("created tenant demo through n2: any node accepts any request");
     if with_machines {
         start_machine(fabric, program, &mut report).await?;
         let addresses = fabric.lab.hosts().iter().map(|host| SocketAddr::new(host.address, PORT)).collect();
@@ -79,7 +81,7 @@ pub async fn assemble(fabric: &mut Fabric, report: &mut Report) -> Result<()> {
     let begun = Instant::now();
     fabric.start(0, &["init"]).await?;
     report.init_ms = millis(begun);
-    fabric.voice.say(&format!("n1 has founded a cluster ({} ms)", report.init_ms));
+    fabric.voice.say(&format!("n1 created the cluster ({} ms)", report.init_ms));
     let token = CreateToken { role: Role::Voter, ttl_ms: 600_000, uses: NODES as u32 - 1 };
     let token: NewTokenAnswer = fabric.client(0).send(Method::POST, "/v1/tokens", &token).await?;
     let peer = format!("{}:{}", fabric.lab.host(0).address, smartnode_settings::config::FABRIC_PORT);
@@ -89,7 +91,7 @@ pub async fn assemble(fabric: &mut Fabric, report: &mut Report) -> Result<()> {
         fabric.start(at, &["join", &peer, "--token", &token.token]).await?;
         fabric.all_say(&[0], at, schedulable).await?;
         let took = millis(begun);
-        fabric.voice.say(&format!("{} has joined ({took} ms)", fabric.name(at)));
+        fabric.voice.say(&format!("{} joined ({took} ms)", fabric.name(at)));
         report.join_ms = report.join_ms.max(took);
         joined = Instant::now();
     }
@@ -101,21 +103,23 @@ pub async fn assemble(fabric: &mut Fabric, report: &mut Report) -> Result<()> {
 
 /// Creates the image and the machine.
 async fn start_machine(fabric: &mut Fabric, program: &Path, report: &mut Report) -> Result<()> {
-    let program = program.display().to_string();
+    let (program, port) = (program.display().to_string(), PORT.to_string());
+    let command = match Path::new(counter::INTERPRETER).exists() {
+        true => counter::command(&port, COUNT_FILE).to_vec(),
+        false => vec![&program, "counter-server", "--port", &port, "--file", COUNT_FILE],
+    };
     let begun = Instant::now();
-    let image = CreateImage { name: MACHINE.into(), from_host: vec![program.clone()] };
+    let image = CreateImage { name: MACHINE.into(), from_host: vec![command[0].to_owned()] };
     let path = format!("/v1/tenants/{TENANT}/images");
     let mut client = fabric.client(0);
     client.timeout = fabric.patience;
     let image: Image = client.send(Method::POST, &path, &image).await?;
     report.image_ms = Some(millis(begun));
     let size = ::fabric::human::bytes(image.size_bytes);
-    fabric.voice.say(&format!("the image counter is packed from this host: {size} ({} ms)", millis(begun)));
+    fabric.voice.say(&format!("packed image counter from this host: {size} ({} ms)", millis(begun)));
 
-    let port = PORT.to_string();
-    let command = [program.as_str(), "counter-server", "--port", &port, "--file", "/data/count"];
     let mut spec = MachineSpec::with_image(MACHINE);
-    spec.command = command.map(str::to_owned).to_vec();
+    spec.command = command.into_iter().map(str::to_owned).collect();
     spec.publish = vec![Publish::new(PORT, PORT)];
     let body = CreateMachine { name: MACHINE.into(), spec, desired: Desired::Running };
     let begun = Instant::now();
@@ -124,7 +128,7 @@ async fn start_machine(fabric: &mut Fabric, program: &Path, report: &mut Report)
     let made: Answer<Machine> = fabric.wait_at(1, &format!("{MACHINE_PATH}?wait=running")).await?;
     report.machine_start_ms = Some(millis(begun));
     let owner = made.item.placement.map(|placement| placement.node).unwrap_or_default();
-    fabric.voice.say(&format!("the machine counter runs on {owner} ({} ms)", millis(begun)));
+    fabric.voice.say(&format!("machine counter is running on {owner} ({} ms)", millis(begun)));
     Ok(())
 }
 
@@ -154,7 +158,7 @@ async fn serving(fabric: &Fabric, outside: &Outside) -> Result<usize> {
             .all_say(&[other_than(&[at])], at, |node| node.gossip.as_ref().is_some_and(|told| told.images > 0))
             .await?;
     }
-    fabric.voice.say("every node has a copy of the image by now");
+    fabric.voice.say("every node has a copy of the image");
     Ok(owner)
 }
 
@@ -198,8 +202,8 @@ async fn kill(fabric: &mut Fabric, victim: usize, report: &mut Report) -> Result
     let (detected, written) = tokio::join!(detected, written);
     (report.detect_ms, report.write_failover_ms) = (detected?, written?);
     let name = fabric.name(victim);
-    fabric.voice.say(&format!("both survivors hold {name} for dead ({} ms after the kill)", report.detect_ms));
-    fabric.voice.say(&format!("the ledger has taken a write again ({} ms)", report.write_failover_ms));
+    fabric.voice.say(&format!("both survivors report {name} as down ({} ms after the kill)", report.detect_ms));
+    fabric.voice.say(&format!("the ledger accepts writes again ({} ms)", report.write_failover_ms));
     Ok((killed, dead))
 }
 
@@ -216,7 +220,7 @@ async fn fail_over(fabric: &mut Fabric, outside: &Outside, owner: usize, report:
     let now_at = fabric.name(successor);
     fabric.voice.say(&format!("the machine serves on {now_at} ({took} ms after the kill)"));
     fabric.voice.say(&format!(
-        "its counter starts afresh at {}: what it had written was on the disk of {name}, which is dead",
+        "the counter restarted at {}: the machine has no volume, so its data stayed on {name}",
         first.count
     ));
     Ok(successor)
@@ -255,7 +259,7 @@ async fn move_machine(fabric: &Fabric, outside: &Outside, from: usize, to: usize
         return Err(CliError::new(Exit::Failed, words));
     }
     fabric.voice.say(&format!(
-        "it serves on {to_name}: {outage} ms without an answer, and the counter goes on from {} to {}",
+        "the machine serves on {to_name} after an outage of {outage} ms; the counter continued from {} to {}",
         last.count, first.count
     ));
     Ok(())

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::outside::thread_in;
+use crate::outside::thread_in;
 
 /// Interval between two requests of a customer.
 const PERIOD: Duration = Duration::from_millis(20);

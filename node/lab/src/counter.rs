@@ -1,0 +1,14 @@
+//! A request counter for the machines of the demo and the tests.
+//!
+//! It responds like `smartnode counter-server`, but its image is the host's Perl, which every Debian has: a few
+//! megabytes to pack and replicate, instead of the whole `smartnode` binary.
+
+/// The only file that the image needs, besides its shared libraries.
+pub const INTERPRETER: &str = "/usr/bin/perl";
+/// The server's source. It takes a port and a file as arguments.
+pub const SCRIPT: &str = include_str!("counter.pl");
+
+/// The command that serves on `port` and stores the count in `file`.
+pub fn command<'a>(port: &'a str, file: &'a str) -> [&'a str; 5] {
+    [INTERPRETER, "-e", SCRIPT, port, file]
+}
