@@ -17,6 +17,7 @@ pub mod programs;
 pub mod removal;
 pub mod rpc;
 pub mod seams;
+mod send_sync;
 pub mod shares;
 pub mod testing;
 pub mod token;

@@ -532,6 +532,7 @@ pub enum CommandV1 {
     /// A request about policies or usage.
     Policy(Box<PolicyAsk>),
 }
+fabric::declare_send_sync!(CommandV1);
 /// Current version of a command.
 pub type Command = CommandV1;
 

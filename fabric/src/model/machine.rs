@@ -258,6 +258,7 @@ pub struct MachineRecordV1 {
     /// Ledger index of the last change.
     pub revision: u64,
 }
+crate::declare_send_sync!(MachineRecordV1);
 /// Current version of a machine record.
 pub type MachineRecord = MachineRecordV1;
 

@@ -132,6 +132,8 @@ pub struct Transport {
     received: Arc<Mutex<Option<Datagrams>>>,
 }
 
+crate::declare_send_sync!(Transport);
+
 impl fmt::Debug for Transport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Transport({:?})", self.shared.me.id)

@@ -43,6 +43,8 @@ pub struct Stream {
     pub writer: StreamWriter,
 }
 
+crate::declare_send_sync!(Stream);
+
 impl Stream {
     pub(super) fn new(send: SendStream, recv: RecvStream, in_use: Option<InUse>) -> Self {
         let in_use = in_use.map(Arc::new);

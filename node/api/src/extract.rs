@@ -40,7 +40,8 @@ impl Params {
         let Ok(UrlQuery(pairs)) = UrlQuery::<Vec<(String, String)>>::try_from_uri(&parts.uri) else {
             return Err(Failure::invalid("query", parts.uri.query().unwrap_or(""), "key=value pairs, URL-encoded"));
         };
-        let Some(route) = parts.extensions.get::<MatchedPath>() else { return Ok(Params(pairs)) };
+        let route = parts.extensions.get::<MatchedPath>().filter(|_| !pairs.is_empty());
+        let Some(route) = route else { return Ok(Params(pairs)) };
         let known = S::query_parameters(&parts.method, route.as_str());
         for (at, (key, value)) in pairs.iter().enumerate() {
             if !known.contains(&key.as_str()) {

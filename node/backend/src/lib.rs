@@ -96,6 +96,8 @@ pub struct NodeBackend {
     usage: Arc<Mutex<UsageMeter>>,
 }
 
+fabric::declare_send_sync!(NodeBackend);
+
 impl NodeBackend {
     /// Over a started node; `changes` grows with everything that a waiting client could wait for.
     pub fn new(

@@ -43,5 +43,7 @@ pub struct Context {
     pub left: OnceLock<bool>,
 }
 
+fabric::declare_send_sync!(Context);
+
 /// These parts of a node that may still be starting.
 pub type Starting = smartnode_member::starting::Starting<Context>;

@@ -73,6 +73,8 @@ pub struct Hosting {
     pub logs: Arc<Logs>,
 }
 
+fabric::declare_send_sync!(Hosting);
+
 impl Hosting {
     /// For this host, whose disk space is checked at once.
     pub fn new(

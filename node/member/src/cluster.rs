@@ -95,6 +95,8 @@ pub struct Cluster {
     pub shutdown: CancellationToken,
 }
 
+fabric::declare_send_sync!(Cluster);
+
 /// Waits, or returns false because the node stops.
 pub async fn pause(cluster: &Cluster, how_long: Duration) -> bool {
     tokio::select! {

@@ -30,5 +30,7 @@ pub struct Context {
     pub entropy: Arc<dyn Entropy>,
 }
 
+fabric::declare_send_sync!(Context);
+
 /// These parts of a node that may be starting.
 pub type Starting = smartnode_member::starting::Starting<Context>;

@@ -73,6 +73,7 @@ pub enum OutcomeV1 {
         epoch: u64,
     },
 }
+fabric::declare_send_sync!(OutcomeV1);
 /// Current version of an outcome.
 pub type Outcome = OutcomeV1;
 

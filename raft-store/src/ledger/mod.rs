@@ -105,6 +105,8 @@ pub struct Ledger {
     inner: Arc<Inner>,
 }
 
+fabric::declare_send_sync!(Ledger);
+
 impl std::fmt::Debug for Ledger {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Ledger({:?})", self.inner.me)

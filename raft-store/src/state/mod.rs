@@ -157,6 +157,8 @@ pub struct State {
     pub(crate) index: claims::Index,
 }
 
+fabric::declare_send_sync!(State);
+
 impl State {
     /// Applies one entry. The same state and entry give the same state and answer on every node.
     ///
