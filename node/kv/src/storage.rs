@@ -296,7 +296,11 @@ fn prepare(database: &Database) -> Result<()> {
         meta.insert(KEY_FORMAT, FORMAT)?;
     }
     drop(meta);
-    drop(Tables::open(&transaction)?);
+    // Only one table is open at a time. If redb panics on a damaged table, dropping another one aborts the process.
+    transaction.open_table(HEADS)?;
+    transaction.open_table(VALUES)?;
+    transaction.open_table(DUE)?;
+    transaction.open_table(STORES)?;
     if let Some(later) = format.filter(|format| *format > FORMAT) {
         return Err(Error::Corrupted(format!("it has format {later}, this program knows {FORMAT}: upgrade this node")));
     }

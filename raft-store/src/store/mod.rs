@@ -226,10 +226,11 @@ fn check_format(database: &Database) -> Result<(), StoreError> {
 /// Creates the tables, the format record and the id of a new database.
 fn prepare(database: &Database, fresh: IdentityV1) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
+    // Only one table is open at a time. If redb panics on a damaged table, dropping another one aborts the process.
+    transaction.open_table(LOG)?;
+    transaction.open_table(CHUNKS)?;
     {
         let mut meta = transaction.open_table(META)?;
-        transaction.open_table(LOG)?;
-        transaction.open_table(CHUNKS)?;
         if meta.get(KEY_FORMAT)?.is_none() {
             meta.insert(KEY_FORMAT, wire::encode(&FormatV1 { version: FORMAT }).as_slice())?;
             meta.insert(KEY_IDENTITY, wire::encode(&fresh).as_slice())?;
