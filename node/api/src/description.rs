@@ -4,20 +4,21 @@
 //! A route takes the query parameters that the document names for it, and no other ones.
 
 use std::collections::BTreeSet;
+use std::sync::OnceLock;
 
-use axum::http::Method;
 use fabric::limits::*;
 use fabric::model::{
     BACKUP_EVERY_RANGE, BACKUP_PLACE_BYTES_MAX, BACKUPS_KEPT_MAX, REPLICAS_MAX, SECRET_BYTES_MAX, VOLUME_COPIES_MAX,
 };
 use serde_json::{Value, json};
 use smartnode_kv::limits::{KEY_BYTES_MAX, METADATA_BYTES_MAX, TTL_MIN};
-use utoipa::openapi::OpenApi;
+use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
+use utoipa::openapi::{Info, License, OpenApi, SecurityRequirement};
 
 use super::gate::OPEN;
 use super::respond::PROBLEM_JSON;
 use crate::limits::{API_LABEL_FILTERS_MAX, API_LIST_MAX, IDEMPOTENCY_KEY_BYTES_MAX, REFERENCE_BYTES_MAX};
-use crate::types::{MAX_OUTAGE_MS, MachineSpec};
+use crate::types::MAX_OUTAGE_MS;
 
 /// Status, name and meaning of the problems that a route may answer without saying so itself.
 const PROBLEMS: [(&str, &str, &str); 7] = [
@@ -30,8 +31,30 @@ const PROBLEMS: [(&str, &str, &str); 7] = [
     ("default", "Problem", "Any other problem"),
 ];
 
-/// The whole document.
-pub fn complete(api: &OpenApi) -> Value {
+/// The OpenAPI 3.1 document, generated from the code.
+pub fn openapi() -> &'static Value {
+    static DOCUMENT: OnceLock<Value> = OnceLock::new();
+    DOCUMENT.get_or_init(|| complete(&described()))
+}
+
+/// The document as the handlers describe themselves.
+fn described() -> OpenApi {
+    let mut api = crate::routes::annotations();
+    let mut info = Info::new("smartnode", "v1");
+    info.description = Some(
+        "The admin API of a smartnode. Any node answers for the whole cluster. Errors are RFC 9457 problems.".into(),
+    );
+    let mut license = License::new("MIT OR Apache-2.0");
+    license.identifier = Some("MIT OR Apache-2.0".into());
+    info.license = Some(license);
+    api.info = info;
+    let bearer = SecurityScheme::Http(HttpBuilder::new().scheme(HttpAuthScheme::Bearer).build());
+    api.components.get_or_insert_default().add_security_scheme("token", bearer);
+    api.security = Some(vec![SecurityRequirement::new("token", Vec::<String>::new())]);
+    api
+}
+
+fn complete(api: &OpenApi) -> Value {
     let mut document = serde_json::to_value(api).unwrap_or_default();
     for (field, rule) in all_fields() {
         if let Some(schema) =
@@ -190,7 +213,7 @@ fn parameter_rule(path: &str, name: &str) -> Value {
 /// The bounds of all fields.
 fn all_fields() -> impl Iterator<Item = (&'static str, Value)> {
     let of_others = fields_of_volumes().into_iter().chain(fields_of_doors()).chain(fields_of_settings());
-    fields().into_iter().chain(MachineSpec::option_bounds()).chain(fields_of_services()).chain(of_others)
+    fields().into_iter().chain(option_bounds()).chain(fields_of_services()).chain(of_others)
 }
 
 /// The bounds of fields that their types do not express, as `fabric::model::check` and the types check them.
@@ -257,6 +280,35 @@ fn fields() -> Vec<(&'static str, Value)> {
         ("SetSecret.value", json!({ "minLength": 1, "maxLength": 2 * SECRET_BYTES_MAX })),
         ("StopNode.absence_ms", between(0, ABSENCE_MAX.as_millis() as u64)),
         ("UpdateMachine.labels", labels()),
+    ]
+}
+
+/// The bounds of options for the OpenAPI document, where their types do not express them: the domain checks them.
+fn option_bounds() -> Vec<(&'static str, Value)> {
+    let list = || json!({ "maxItems": 64 });
+    let paths = |most: usize| json!({ "maxProperties": most, "propertyNames": { "pattern": "^/" } });
+    vec![
+        ("MachineSpec.cap_add", list()),
+        ("MachineSpec.cap_drop", list()),
+        ("MachineSpec.cloud_init", json!({ "maxLength": 32 << 10 })),
+        ("MachineSpec.devices", list()),
+        ("MachineSpec.domains", list()),
+        ("MachineSpec.entrypoint", json!({ "maxItems": COMMAND_ARGS_MAX })),
+        ("MachineSpec.files", paths(64)),
+        ("MachineSpec.hostname", json!({ "maxLength": 64 })),
+        ("MachineSpec.hosts", list()),
+        ("MachineSpec.kv", json!({ "pattern": "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$", "maxLength": NAME_BYTES_MAX })),
+        ("MachineSpec.secrets", paths(48)),
+        ("MachineSpec.shm_bytes", json!({ "minimum": 4_096, "maximum": 64_u64 << 40 })),
+        ("MachineSpec.ssh_keys", json!({ "maxItems": 32 })),
+        ("MachineSpec.stop_timeout_ms", json!({ "maximum": 600_000 })),
+        ("MachineSpec.sysctls", json!({ "maxProperties": 64 })),
+        ("MachineSpec.tmpfs", list()),
+        ("MachineSpec.ulimits", list()),
+        ("MachineSpec.unset_env", json!({ "maxItems": ENV_MAX })),
+        ("MachineSpec.user", json!({ "maxLength": 255 })),
+        ("MachineSpec.volumes", list()),
+        ("MachineSpec.workdir", json!({ "pattern": "^(/|$)", "maxLength": PATH_BYTES_MAX })),
     ]
 }
 
@@ -337,30 +389,26 @@ fn fields_of_volumes() -> [(&'static str, Value); 22] {
     ]
 }
 
-/// Names of the query parameters that a route takes, as the whole `document` has them.
-pub fn query_parameters(document: &'static Value, method: &Method, path: &str) -> Vec<&'static str> {
-    let method = if *method == Method::HEAD { "get".to_owned() } else { method.as_str().to_lowercase() };
-    let parameters = document["paths"][path][&method]["parameters"].as_array();
-    let of_query = parameters.into_iter().flatten().filter(|parameter| parameter["in"] == "query");
-    of_query.filter_map(|parameter| parameter["name"].as_str()).collect()
-}
-
 #[cfg(test)]
 mod tests {
+    use axum::http::Method;
+
     use super::*;
+    use crate::extract::Routes;
+    use crate::handlers::Shared;
     use crate::types::CreateMachine;
 
     #[test]
     fn every_rule_is_about_a_field_that_exists() {
         for (field, _) in all_fields() {
             let (schema, name) = field.split_once('.').unwrap();
-            assert!(crate::openapi()["components"]["schemas"][schema]["properties"][name].is_object(), "{field}");
+            assert!(openapi()["components"]["schemas"][schema]["properties"][name].is_object(), "{field}");
         }
     }
 
     #[test]
     fn every_route_describes_its_problems_and_asks_for_no_null() {
-        for (path, methods) in crate::openapi()["paths"].as_object().unwrap() {
+        for (path, methods) in openapi()["paths"].as_object().unwrap() {
             for (method, operation) in methods.as_object().unwrap() {
                 let responses = operation["responses"].as_object().unwrap();
                 assert!(responses.contains_key("default"), "{method} {path}");
@@ -396,8 +444,8 @@ mod tests {
 
     #[test]
     fn a_route_takes_what_is_described_for_it() {
-        let names = query_parameters(crate::openapi(), &Method::HEAD, "/v1/operations/{id}");
+        let names = Shared::query_parameters(&Method::HEAD, "/v1/operations/{id}");
         assert_eq!(names, ["wait", "timeout_ms"]);
-        assert!(query_parameters(crate::openapi(), &Method::GET, "/v1/version").is_empty());
+        assert!(Shared::query_parameters(&Method::GET, "/v1/version").is_empty());
     }
 }

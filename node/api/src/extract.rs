@@ -14,7 +14,9 @@ use fabric::model::MachineState;
 use fabric::rpc::Refusal;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+#[cfg(test)]
 use utoipa::IntoParams;
+#[cfg(test)]
 use utoipa::openapi::path::{Parameter, ParameterIn};
 
 use super::backend::{Caller, Query, Read, Write};
@@ -105,6 +107,7 @@ fn caller(parts: &Parts) -> Result<Caller, Failure> {
 }
 
 /// How to read.
+#[cfg(test)]
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
@@ -125,6 +128,7 @@ impl<S: Routes> FromRequestParts<S> for Read {
     }
 }
 
+#[cfg(test)]
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
@@ -133,6 +137,7 @@ struct DryRun {
     dry_run: Option<bool>,
 }
 
+#[cfg(test)]
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Header)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
@@ -146,9 +151,11 @@ struct WriteHeaders {
 }
 
 /// How to write.
+#[cfg(test)]
 #[derive(Debug)]
 pub struct WriteParams;
 
+#[cfg(test)]
 impl IntoParams for WriteParams {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
         let mut all = DryRun::into_params(|| Some(ParameterIn::Query));
@@ -197,6 +204,7 @@ impl<S: Routes> FromRequestParts<S> for Write {
 }
 
 /// Which part of a list.
+#[cfg(test)]
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
@@ -254,6 +262,7 @@ fn label(text: &str) -> (String, Option<String>) {
 }
 
 /// How long a request waits for something.
+#[cfg(test)]
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
@@ -266,6 +275,7 @@ pub struct WaitParams {
 }
 
 /// Parameters of requests that begin an operation on a project or an app.
+#[cfg(test)]
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]

@@ -7,6 +7,7 @@
 mod attempts;
 pub mod backend;
 pub mod client;
+#[cfg(test)]
 mod description;
 pub mod direct;
 mod extract;
@@ -24,6 +25,7 @@ pub mod redact;
 mod respond;
 mod rights;
 mod router;
+mod routes;
 mod sessions;
 pub mod types;
 mod waiting;
@@ -35,7 +37,6 @@ pub use port::{AdminPort, PortConfig, PortError};
 pub use redact::{HIDDEN, LAST_LINES};
 pub use respond::PROBLEM_JSON;
 pub use rights::roles::can;
-pub use router::{openapi, openapi_json};
 
 #[cfg(test)]
 mod tests;

@@ -187,7 +187,10 @@ pub async fn read_block(from: &mut (impl AsyncRead + Unpin), digest: &Digest) ->
     reason = "files of machines and images are never simulated: the runtime seam is above"
 )]
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
+    // Erasing both types lets all callers share one instance of tokio's task code.
+    let work: Box<dyn FnOnce() -> Box<dyn std::any::Any + Send> + Send> = Box::new(|| Box::new(work()));
+    let result = tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?;
+    Ok(*result.downcast().expect("the work returns a T"))
 }
 
 #[cfg(test)]

@@ -7,7 +7,14 @@
 mod bundler;
 pub mod imports;
 mod places;
+#[cfg(feature = "typescript")]
 mod types;
+#[cfg(not(feature = "typescript"))]
+mod types {
+    pub fn without_types(name: &str, _source: &str) -> Result<String, String> {
+        Err(format!("{name}: the demo build has no TypeScript support; for a complete binary, run: make build"))
+    }
+}
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

@@ -283,6 +283,13 @@ impl Ledger {
     /// [`Ledger::changed`] for a while, when a node has just joined Raft and is still receiving its log. Decisions
     /// about leases must use this index.
     pub fn read_at<T>(&self, look: impl FnOnce(u64, &State) -> T) -> T {
+        let (mut look, mut result) = (Some(look), None);
+        self.with_state(&mut |index, state| result = look.take().map(|look| look(index, state)));
+        result.expect("the callback runs exactly once")
+    }
+
+    /// Not generic, so that it is compiled once and not for each of several hundred callers.
+    fn with_state(&self, look: &mut dyn FnMut(u64, &State)) {
         let fetched = self.inner.replica().clone();
         let fed = self.inner.fed();
         let machine = self.inner.shared.read();

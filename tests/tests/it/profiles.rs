@@ -1,10 +1,13 @@
 //! Checks the nextest configuration, in which a filter that matches nothing is not an error.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
-use smartnode_tests::project::sources;
+use smartnode_tests::project::{root, sources};
 
-const CONFIG: &str = include_str!("../../../.config/nextest.toml");
+#[expect(clippy::disallowed_methods, reason = "reads the project's configuration")]
+static CONFIG: LazyLock<String> =
+    LazyLock::new(|| std::fs::read_to_string(root().join(".config/nextest.toml")).unwrap());
 
 /// A profile's default filter, without whitespace.
 fn filter(profile: &str) -> String {

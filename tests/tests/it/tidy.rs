@@ -11,6 +11,8 @@ const FILE_LINES_MAX: usize = 800;
 const FUNCTION_LINES_MAX: usize = 70;
 /// Most files in a circle of imports: to understand one of them, a reader has to read all.
 const CIRCLE_FILES_MAX: usize = 3;
+/// Packages, and further packages that only their tests may depend on.
+const DEV_DEPENDENCIES: [(&str, &str); 3] = [("platform", "fabric"), ("node", "api"), ("node", "member")];
 
 fn complain(faults: Vec<String>) {
     assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
@@ -183,11 +185,14 @@ fn packages_depend_in_one_direction() {
     let mut faults = Vec::new();
     for (folder, may) in allowed {
         let manifest = fs::read_to_string(root().join(folder).join("Cargo.toml")).unwrap();
+        let mut is_dev = false;
         for line in manifest.lines() {
+            is_dev |= line == "[dev-dependencies]";
             let used = line.split(['.', ' ', '=']).next().unwrap_or_default();
             let used = used.strip_prefix("smartnode-").unwrap_or(used);
             let is_ours = allowed.iter().any(|(folder, _)| folder.rsplit('/').next() == Some(used));
-            if is_ours && !may.split(' ').any(|may| may == used) {
+            let is_for_tests = is_dev && DEV_DEPENDENCIES.contains(&(folder, used));
+            if is_ours && !is_for_tests && !may.split(' ').any(|may| may == used) {
                 faults.push(format!("{folder} depends on {used}"));
             }
         }

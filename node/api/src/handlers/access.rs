@@ -8,7 +8,9 @@ use fabric::model::Name;
 
 use super::{Names, Remote, Shared};
 use crate::backend::{MadeApiToken, Query, Read, Result, Rights, Write};
-use crate::extract::{At, Input, ListParams, Params, ReadParams, WriteParams};
+use crate::extract::{At, Input, Params};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::{Class, Failure};
 use crate::respond::Tagged;
 use crate::rights::{self, roles};
@@ -17,8 +19,8 @@ use crate::types::{
 };
 
 /// A tenant's members by name.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/members", tag = "access",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<TenantMember>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/members", tag = "access",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<TenantMember>))))]
 pub async fn list_members(
     State(shared): State<Shared>,
     read: Read,
@@ -31,9 +33,10 @@ pub async fn list_members(
 }
 
 /// Add a member to a tenant, or give a member another role. Tokens of the member have the new role at once.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/members/{name}", tag = "access", request_body = PutMember,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/members/{name}", tag = "access",
+    request_body = PutMember,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = TenantMember)))]
+    responses((status = 200, body = TenantMember))))]
 pub async fn put_member(
     State(shared): State<Shared>,
     write: Write,
@@ -46,9 +49,9 @@ pub async fn put_member(
 }
 
 /// Remove a member. All tokens of the member end.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/members/{name}", tag = "access",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/members/{name}", tag = "access",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 204, description = "Removed")))]
+    responses((status = 204, description = "Removed"))))]
 pub async fn remove_member(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
     let (tenant, name) = shared.names(&write.caller, "member", &path)?;
     shared.backend.remove_member(&write, &tenant, &name).await?;
@@ -56,9 +59,9 @@ pub async fn remove_member(State(shared): State<Shared>, write: Write, At(path):
 }
 
 /// Tokens of the admin API: those of a tenant, or all that the caller may see.
-#[utoipa::path(get, path = "/v1/api-tokens", tag = "access",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/api-tokens", tag = "access",
     params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Only tokens of this tenant")),
-    responses((status = 200, body = List<ApiToken>)))]
+    responses((status = 200, body = List<ApiToken>))))]
 pub async fn list_tokens(
     State(shared): State<Shared>,
     read: Read,
@@ -76,8 +79,9 @@ pub async fn list_tokens(
 
 /// Make a token of the admin API. Its secret is in this answer only: a repeated `Idempotency-Key` makes no other token and
 /// is refused.
-#[utoipa::path(post, path = "/v1/api-tokens", tag = "access", request_body = CreateApiToken, params(WriteParams),
-    responses((status = 201, body = NewApiTokenAnswer)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/api-tokens", tag = "access", request_body = CreateApiToken,
+    params(WriteParams),
+    responses((status = 201, body = NewApiTokenAnswer))))]
 pub async fn create_token(
     State(shared): State<Shared>,
     write: Write,
@@ -103,8 +107,9 @@ fn answer(made: MadeApiToken, remote: Option<&Remote>) -> NewApiTokenAnswer {
 }
 
 /// Revoke a token of the admin API. Streams that were opened with it end, too.
-#[utoipa::path(delete, path = "/v1/api-tokens/{id}", tag = "access", params(WriteParams, ("id" = String, Path)),
-    responses((status = 204, description = "Revoked")))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/api-tokens/{id}", tag = "access", params(WriteParams, ("id" = String,
+    Path)),
+    responses((status = 204, description = "Revoked"))))]
 pub async fn revoke_token(State(shared): State<Shared>, write: Write, At(id): At<String>) -> Result<StatusCode> {
     rights::some_tenant(&write.caller)?;
     let id: TokenId = id.parse().map_err(|_| Failure::invalid("token", &id, "16 hexadecimal digits"))?;
@@ -116,7 +121,7 @@ pub async fn revoke_token(State(shared): State<Shared>, write: Write, At(id): At
 }
 
 /// The caller: its role, its tenant and its token.
-#[utoipa::path(get, path = "/v1/whoami", tag = "access", responses((status = 200, body = WhoAmI)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/whoami", tag = "access", responses((status = 200, body = WhoAmI))))]
 pub async fn who_am_i(State(shared): State<Shared>, read: Read) -> Result<Json<WhoAmI>> {
     let token = match read.caller.token {
         Some(id) => Some(shared.backend.api_token(&read, id).await?.item),
@@ -131,11 +136,11 @@ pub async fn who_am_i(State(shared): State<Shared>, read: Read) -> Result<Json<W
 }
 
 /// Whether the caller may do something. Nothing is done.
-#[utoipa::path(get, path = "/v1/whoami/can", tag = "access",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/whoami/can", tag = "access",
     params(("verb" = String, Query, description = "Such as `see`, `update` or `exec`"),
         ("resource" = String, Query, description = "A kind of resource, such as `machine`; with a name, `machine/web`"),
         ("tenant" = Option<String>, Query, description = "The tenant of the resource")),
-    responses((status = 200, body = Verdict)))]
+    responses((status = 200, body = Verdict))))]
 pub async fn can_i(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<Verdict>> {
     let verb = params.get::<String>("verb", "a verb")?.unwrap_or_default();
     let resource = params.get::<String>("resource", "a kind of resource")?.unwrap_or_default();

@@ -6,12 +6,14 @@ use axum::response::Response;
 
 use super::{Names, Shared};
 use crate::backend::{Deploying, Query, Read, Result, Write};
-use crate::extract::{At, Bulk, Input, ListParams, Params, PatienceParams, ReadParams, WriteParams};
+use crate::extract::{At, Bulk, Input, Params};
+#[cfg(test)]
+use crate::extract::{ListParams, PatienceParams, ReadParams, WriteParams};
 use crate::types::*;
 
 /// A tenant's apps by name.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/apps", tag = "apps",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<App>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/apps", tag = "apps",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<App>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -24,9 +26,9 @@ pub async fn list(
 }
 
 /// One app, with its versions, previews and schedules.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Answer<App>)))]
+    responses((status = 200, body = Answer<App>))))]
 pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Names>) -> Result<Json<Answer<App>>> {
     let (tenant, name) = shared.names(&read.caller, "app", &path)?;
     Ok(Json(Answer::of(shared.backend.app(&read, &tenant, &name).await?)))
@@ -40,9 +42,9 @@ async fn change(shared: Shared, write: Write, params: Params, path: Names, chang
 /// Deploy a new version of an app.
 ///
 /// If it does not start, the operation fails with its last output, and the version from before goes on.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps", request_body = PutApp,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps", request_body = PutApp,
     params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn put(
     State(shared): State<Shared>,
     write: Write,
@@ -54,9 +56,10 @@ pub async fn put(
 }
 
 /// Return to an earlier version of an app. Its variables and secrets stay.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/apps/{name}/rollback", tag = "apps", request_body = RollBackApp,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/apps/{name}/rollback", tag = "apps",
+    request_body = RollBackApp,
     params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn roll_back(
     State(shared): State<Shared>,
     write: Write,
@@ -68,9 +71,10 @@ pub async fn roll_back(
 }
 
 /// Divide the requests at the domains of an app among its versions.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/traffic", tag = "apps", request_body = AppTraffic,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/traffic", tag = "apps",
+    request_body = AppTraffic,
     params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn traffic(
     State(shared): State<Shared>,
     write: Write,
@@ -82,9 +86,10 @@ pub async fn traffic(
 }
 
 /// Replace the schedules of an app.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/schedules", tag = "apps", request_body = AppSchedules,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/schedules", tag = "apps",
+    request_body = AppSchedules,
     params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn schedules(
     State(shared): State<Shared>,
     write: Write,
@@ -96,9 +101,10 @@ pub async fn schedules(
 }
 
 /// Give a secret of an app a value. Its instances are replaced.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps", request_body = SetSecret,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps",
+    request_body = SetSecret,
     params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn set_secret(
     State(shared): State<Shared>,
     write: Write,
@@ -110,9 +116,9 @@ pub async fn set_secret(
 }
 
 /// Delete a secret of an app. Its instances are replaced.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps",
     params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn delete_secret(
     State(shared): State<Shared>,
     write: Write,
@@ -123,9 +129,9 @@ pub async fn delete_secret(
 }
 
 /// Delete an app with all its versions. Its key-value store and its database stay.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
     params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan)))]
+    responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
@@ -136,13 +142,13 @@ pub async fn delete(
 }
 
 /// The output of the machines that an app has now, as lines of JSON.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/apps/{name}/logs", tag = "apps",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/apps/{name}/logs", tag = "apps",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
         ("tail" = Option<u64>, Query, description = "The last this many lines of each machine; all without it"),
         ("since" = Option<String>, Query, description = "No lines from before, as for the log of a machine"),
         ("until" = Option<String>, Query, description = "No lines from this moment on"),
         ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
-    responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson")))]
+    responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson"))))]
 pub async fn logs(State(shared): State<Shared>, read: Read, params: Params, At(path): At<Names>) -> Result<Response> {
     super::streams::logs_by_label(&shared, &read, &params, &path, "app").await
 }

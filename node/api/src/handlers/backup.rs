@@ -12,15 +12,20 @@ use futures_util::StreamExt;
 
 use super::{Shared, StreamPlace};
 use crate::backend::{Read, Result, Write};
-use crate::extract::{Input, WriteParams};
+use crate::extract::Input;
+#[cfg(test)]
+use crate::extract::WriteParams;
 use crate::failure::Failure;
 use crate::rights;
-use crate::types::{BackUpCluster, MakeBackup, Problem, RecoverLedger, Recovery, VolumeBackups};
+#[cfg(test)]
+use crate::types::Problem;
+use crate::types::{BackUpCluster, MakeBackup, RecoverLedger, Recovery, VolumeBackups};
 
 /// Go on with this node's copy of the ledger, when a majority of its voters is gone for good. Machines keep running.
-#[utoipa::path(post, path = "/v1/self/recover", tag = "cluster", request_body = RecoverLedger, params(WriteParams),
+#[cfg_attr(test, utoipa::path(post, path = "/v1/self/recover", tag = "cluster", request_body = RecoverLedger,
+    params(WriteParams),
     responses((status = 200, body = Recovery), (status = 403, body = Problem), (status = 404, body = Problem),
-        (status = 409, description = "A majority may be there, or another node has to do it", body = Problem)))]
+        (status = 409, description = "A majority may be there, or another node has to do it", body = Problem))))]
 pub async fn recover(
     State(shared): State<Shared>,
     write: Write,
@@ -35,9 +40,9 @@ pub async fn recover(
 
 /// Everything that the cluster cannot be made again without, the private key of its CA included: framed records, which
 /// `docs/recovery.md` describes. The last one says that it was all.
-#[utoipa::path(post, path = "/v1/backup", tag = "cluster", request_body = MakeBackup,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/backup", tag = "cluster", request_body = MakeBackup,
     responses((status = 200, description = "`application/octet-stream`"), (status = 403, body = Problem),
-        (status = 409, description = "This node has no whole copy of the ledger", body = Problem)))]
+        (status = 409, description = "This node has no whole copy of the ledger", body = Problem))))]
 pub async fn backup(State(shared): State<Shared>, read: Read, Input(asked): Input<MakeBackup>) -> Result<Response> {
     rights::operator(&read.caller)?;
     let StreamPlace { permit, ended } = shared.place(&read.caller)?;
@@ -50,9 +55,10 @@ pub async fn backup(State(shared): State<Shared>, read: Read, Input(asked): Inpu
 }
 
 /// Have the cluster itself backed up again and again, or no more. Operators only.
-#[utoipa::path(put, path = "/v1/backup", tag = "cluster", request_body = BackUpCluster, params(WriteParams),
+#[cfg_attr(test, utoipa::path(put, path = "/v1/backup", tag = "cluster", request_body = BackUpCluster,
+    params(WriteParams),
     responses((status = 200, body = VolumeBackups), (status = 204, description = "There is no schedule any more"),
-        (status = 403, body = Problem)))]
+        (status = 403, body = Problem))))]
 pub async fn schedule(
     State(shared): State<Shared>,
     write: Write,
@@ -66,9 +72,9 @@ pub async fn schedule(
 }
 
 /// How the cluster itself is backed up, and how that went last. Operators only.
-#[utoipa::path(get, path = "/v1/backup", tag = "cluster",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/backup", tag = "cluster",
     responses((status = 200, body = VolumeBackups), (status = 403, body = Problem),
-        (status = 404, description = "There is no schedule", body = Problem)))]
+        (status = 404, description = "There is no schedule", body = Problem))))]
 pub async fn scheduled(State(shared): State<Shared>, read: Read) -> Result<Json<VolumeBackups>> {
     rights::operator(&read.caller)?;
     let planned = shared.backend.scheduled_backups().await?;

@@ -8,15 +8,17 @@ use fabric::ids::Digest;
 
 use super::{Names, Shared};
 use crate::backend::{ImportImage, Result, Write};
-use crate::extract::{At, Bulk, WriteParams, too_large};
+#[cfg(test)]
+use crate::extract::WriteParams;
+use crate::extract::{At, Bulk, too_large};
 use crate::failure::Failure;
 use crate::limits::UPLOAD_CHUNK_BYTES_MAX;
 use crate::respond::Tagged;
 use crate::types::{Chunks, Image, parse_chunks};
 
 /// Which of these chunks this node lacks. It keeps the others for another day.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/chunks", tag = "chunks", request_body = Chunks,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = Chunks)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/chunks", tag = "chunks", request_body = Chunks,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = Chunks))))]
 pub async fn missing(
     State(shared): State<Shared>,
     write: Write,
@@ -29,10 +31,10 @@ pub async fn missing(
 }
 
 /// Send a chunk of at most 2 MiB, under its blake3 digest.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/chunks/{digest}", tag = "chunks",
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/chunks/{digest}", tag = "chunks",
     request_body(content = String, content_type = "application/octet-stream"),
     params(WriteParams, ("tenant" = String, Path), ("digest" = String, Path)),
-    responses((status = 204, description = "It is kept for a day after its last use")))]
+    responses((status = 204, description = "It is kept for a day after its last use"))))]
 pub async fn put(State(shared): State<Shared>, write: Write, At(path): At<Names>, body: Body) -> Result<StatusCode> {
     let tenant = shared.tenant(&write.caller, &path.0)?;
     let content = axum::body::to_bytes(body, UPLOAD_CHUNK_BYTES_MAX).await;
@@ -48,8 +50,9 @@ pub async fn put(State(shared): State<Shared>, write: Write, At(path): At<Names>
 }
 
 /// Make an image of an archive that was sent as chunks.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/import", tag = "images", request_body = Chunks,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 201, body = Image)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/import", tag = "images",
+    request_body = Chunks,
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 201, body = Image))))]
 pub async fn import(
     State(shared): State<Shared>,
     write: Write,

@@ -9,7 +9,9 @@ use fabric::limits::{ABSENCE_MAX, OPERATIONS_MAX};
 
 use super::Shared;
 use crate::backend::{Caller, OperationView, Query, Read, Result, Rights, Write};
-use crate::extract::{At, Input, ListParams, Params, ReadParams, WaitParams, WriteParams};
+use crate::extract::{At, Input, Params};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
 use crate::respond::Accepted;
 use crate::types::*;
@@ -17,23 +19,24 @@ use crate::waiting::{self, Waiter};
 use crate::{metrics, rights};
 
 /// The daemon answers. Needs no token.
-#[utoipa::path(get, path = "/healthz", tag = "health", responses((status = 200, description = "It answers", body = str)))]
+#[cfg_attr(test, utoipa::path(get, path = "/healthz", tag = "health", responses((status = 200,
+    description = "It answers", body = str))))]
 pub async fn healthz() -> &'static str {
     "ok\n"
 }
 
 /// The node is joined and can serve. Needs no token.
-#[utoipa::path(get, path = "/readyz", tag = "health", responses(
+#[cfg_attr(test, utoipa::path(get, path = "/readyz", tag = "health", responses(
     (status = 200, description = "Ready", body = str),
-    (status = 503, description = "What is missing", body = Problem)))]
+    (status = 503, description = "What is missing", body = Problem))))]
 pub async fn readyz(State(shared): State<Shared>) -> Result<&'static str> {
     shared.backend.ready().await?;
     Ok("ready\n")
 }
 
 /// Metrics in OpenMetrics text.
-#[utoipa::path(get, path = "/metrics", tag = "health", responses(
-    (status = 200, description = "OpenMetrics", body = str, content_type = "application/openmetrics-text")))]
+#[cfg_attr(test, utoipa::path(get, path = "/metrics", tag = "health", responses(
+    (status = 200, description = "OpenMetrics", body = str, content_type = "application/openmetrics-text"))))]
 pub async fn metrics_text(State(shared): State<Shared>, read: Read) -> Result<impl IntoResponse> {
     rights::cluster_read(&read.caller)?;
     let text = shared.metrics.text(&shared.backend.metrics().await?);
@@ -41,18 +44,18 @@ pub async fn metrics_text(State(shared): State<Shared>, read: Read) -> Result<im
 }
 
 /// Which program this is.
-#[utoipa::path(get, path = "/v1/version", tag = "cluster", responses((status = 200, body = Version)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/version", tag = "cluster", responses((status = 200, body = Version))))]
 pub async fn version(_: Params) -> Json<Version> {
     Json(Version::of_this_program())
 }
 
 /// The node that is asked, and the cluster as it sees it.
-#[utoipa::path(get, path = "/v1/status", tag = "cluster",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/status", tag = "cluster",
     params(ReadParams,
         ("wait_tolerance" = Option<u32>, Query, description = "Wait until this many voters may be lost"),
         ("wait_well" = Option<bool>, Query, description = "Wait until nothing is told to be not well"),
         ("timeout_ms" = Option<u64>, Query, description = "Wait at most this long, up to 25000")),
-    responses((status = 200, body = Status), (status = 504, description = "Not yet", body = Problem)))]
+    responses((status = 200, body = Status), (status = 504, description = "Not yet", body = Problem))))]
 pub async fn status(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<Status>> {
     let backend = &*shared.backend;
     let tolerance = params.get::<u32>("wait_tolerance", "a small number")?;
@@ -72,8 +75,9 @@ pub async fn status(State(shared): State<Shared>, read: Read, params: Params) ->
 }
 
 /// Stop this node's daemon; its machines go on.
-#[utoipa::path(post, path = "/v1/self/stop", tag = "cluster", request_body = StopNode, params(WriteParams),
-    responses((status = 202, description = "It stops")))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/self/stop", tag = "cluster", request_body = StopNode,
+    params(WriteParams),
+    responses((status = 202, description = "It stops"))))]
 pub async fn stop(
     State(shared): State<Shared>,
     write: Write,
@@ -90,16 +94,17 @@ pub async fn stop(
 }
 
 /// Take this node out of the cluster for good.
-#[utoipa::path(post, path = "/v1/self/leave", tag = "cluster", request_body = LeaveCluster, params(WriteParams),
-    responses((status = 202, body = Operation)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/self/leave", tag = "cluster", request_body = LeaveCluster,
+    params(WriteParams),
+    responses((status = 202, body = Operation))))]
 pub async fn leave(State(shared): State<Shared>, write: Write, Input(leave): Input<LeaveCluster>) -> Result<Accepted> {
     rights::this_node(&write.caller)?;
     Ok(Accepted(shared.backend.leave(&write, leave).await?.into()))
 }
 
 /// Live join tokens.
-#[utoipa::path(get, path = "/v1/tokens", tag = "tokens", params(ListParams, ReadParams),
-    responses((status = 200, body = List<Token>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tokens", tag = "tokens", params(ListParams, ReadParams),
+    responses((status = 200, body = List<Token>))))]
 pub async fn list_tokens(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Token>>> {
     rights::operator(&read.caller)?;
     let page = shared.backend.list_tokens(&read, &query).await?;
@@ -107,8 +112,9 @@ pub async fn list_tokens(State(shared): State<Shared>, read: Read, query: Query)
 }
 
 /// Make a join token. Its secret is in this answer only: a repeated `Idempotency-Key` makes no other token and is refused.
-#[utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = CreateToken, params(WriteParams),
-    responses((status = 201, body = NewTokenAnswer)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = CreateToken,
+    params(WriteParams),
+    responses((status = 201, body = NewTokenAnswer))))]
 pub async fn create_token(
     State(shared): State<Shared>,
     write: Write,
@@ -121,8 +127,9 @@ pub async fn create_token(
 }
 
 /// Revoke a join token.
-#[utoipa::path(delete, path = "/v1/tokens/{id}", tag = "tokens", params(WriteParams, ("id" = String, Path)),
-    responses((status = 204, description = "Revoked")))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tokens/{id}", tag = "tokens", params(WriteParams, ("id" = String,
+    Path)),
+    responses((status = 204, description = "Revoked"))))]
 pub async fn revoke_token(
     State(shared): State<Shared>,
     write: Write,
@@ -148,8 +155,8 @@ fn may_see(shared: &Shared, caller: &Caller, view: &OperationView) -> Result<()>
 }
 
 /// Operations of the node that is asked.
-#[utoipa::path(get, path = "/v1/operations", tag = "operations", params(ListParams),
-    responses((status = 200, body = List<Operation>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/operations", tag = "operations", params(ListParams),
+    responses((status = 200, body = List<Operation>))))]
 pub async fn list_operations(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Operation>>> {
     // Ask for all operations that the node remembers: the page is cut from those that the caller may see.
     let all = Query { limit: OPERATIONS_MAX, ..query.clone() };
@@ -161,8 +168,9 @@ pub async fn list_operations(State(shared): State<Shared>, read: Read, query: Qu
 }
 
 /// One operation; with `wait=done`, once it has ended.
-#[utoipa::path(get, path = "/v1/operations/{id}", tag = "operations", params(WaitParams, ("id" = String, Path)),
-    responses((status = 200, body = Operation)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/operations/{id}", tag = "operations", params(WaitParams, ("id" = String,
+    Path)),
+    responses((status = 200, body = Operation))))]
 pub async fn operation(
     State(shared): State<Shared>,
     read: Read,
@@ -188,8 +196,9 @@ pub async fn operation(
 }
 
 /// Ask an operation to stop.
-#[utoipa::path(delete, path = "/v1/operations/{id}", tag = "operations", params(WriteParams, ("id" = String, Path)),
-    responses((status = 202, body = Operation)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/operations/{id}", tag = "operations", params(WriteParams,
+    ("id" = String, Path)),
+    responses((status = 202, body = Operation))))]
 pub async fn cancel_operation(State(shared): State<Shared>, write: Write, At(id): At<String>) -> Result<Accepted> {
     let id = operation_id(&id)?;
     let view = shared.backend.operation(id).await?;

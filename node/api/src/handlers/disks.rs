@@ -8,15 +8,19 @@ use fabric::model::Name;
 
 use super::{Names, Shared};
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input, ListParams, Params, ReadParams, WriteParams};
+use crate::extract::{At, Input, Params};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::respond::{Accepted, Tagged};
 pub(super) use crate::rights::some_tenant as check;
-use crate::types::{Disk, List, Machine, Operation, RestoreDisk, parse_name};
+#[cfg(test)]
+use crate::types::Operation;
+use crate::types::{Disk, List, Machine, RestoreDisk, parse_name};
 
 /// Disks that nodes keep aside, by tenant and machine.
-#[utoipa::path(get, path = "/v1/disks", tag = "disks",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/disks", tag = "disks",
     params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Only disks of this tenant")),
-    responses((status = 200, body = List<Disk>)))]
+    responses((status = 200, body = List<Disk>))))]
 pub async fn list(State(shared): State<Shared>, read: Read, query: Query, params: Params) -> Result<Json<List<Disk>>> {
     check(&read.caller)?;
     let tenant = params.get::<Name>("tenant", "the name of a tenant")?;
@@ -25,9 +29,9 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query, params
 }
 
 /// Give a machine a disk back; its present one is kept aside instead.
-#[utoipa::path(post, path = "/v1/disks/{id}/restore", tag = "disks", request_body = RestoreDisk,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/disks/{id}/restore", tag = "disks", request_body = RestoreDisk,
     params(WriteParams, ("id" = String, Path)),
-    responses((status = 202, body = Operation)))]
+    responses((status = 202, body = Operation))))]
 pub async fn restore(
     State(shared): State<Shared>,
     write: Write,
@@ -40,8 +44,9 @@ pub async fn restore(
 }
 
 /// Delete a disk that is kept aside.
-#[utoipa::path(delete, path = "/v1/disks/{id}", tag = "disks", params(WriteParams, ("id" = String, Path)),
-    responses((status = 204, description = "Deleted")))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/disks/{id}", tag = "disks", params(WriteParams, ("id" = String,
+    Path)),
+    responses((status = 204, description = "Deleted"))))]
 pub async fn delete(State(shared): State<Shared>, write: Write, At(id): At<String>) -> Result<StatusCode> {
     check(&write.caller)?;
     shared.backend.delete_disk(&write, &id).await?;
@@ -49,9 +54,9 @@ pub async fn delete(State(shared): State<Shared>, write: Write, At(id): At<Strin
 }
 
 /// Have a machine that waits for its disk start without it, on another node.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/abandon-disk", tag = "disks",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/abandon-disk", tag = "disks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Machine)))]
+    responses((status = 200, body = Machine))))]
 pub async fn abandon(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Machine>> {
     let (tenant, name) = shared.names(&write.caller, "machine", &path)?;
     let view = shared.backend.abandon_disk(&write, &tenant, &name).await?;

@@ -6,13 +6,15 @@ use axum::http::StatusCode;
 
 use super::{Names, Shared};
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input, ListParams, ReadParams, WriteParams};
+use crate::extract::{At, Input};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::respond::Tagged;
 use crate::types::{Certificate, Domain, GiveCertificate, List};
 
 /// Domains that lead to a tenant's machines, by name.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/domains", tag = "domains",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Domain>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/domains", tag = "domains",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Domain>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -25,8 +27,8 @@ pub async fn list(
 }
 
 /// A tenant's certificates by domain, without their keys.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/certificates", tag = "domains",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Certificate>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/certificates", tag = "domains",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Certificate>))))]
 pub async fn list_certificates(
     State(shared): State<Shared>,
     read: Read,
@@ -39,9 +41,9 @@ pub async fn list_certificates(
 }
 
 /// Give front doors the certificate of a domain. They order no other one for it.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
     request_body = GiveCertificate, params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)),
-    responses((status = 200, body = Certificate)))]
+    responses((status = 200, body = Certificate))))]
 pub async fn give_certificate(
     State(shared): State<Shared>,
     write: Write,
@@ -54,9 +56,9 @@ pub async fn give_certificate(
 }
 
 /// Delete the certificate of a domain.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
     params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)),
-    responses((status = 204, description = "Deleted")))]
+    responses((status = 204, description = "Deleted"))))]
 pub async fn delete_certificate(
     State(shared): State<Shared>,
     write: Write,

@@ -4,17 +4,21 @@ use axum::Json;
 use axum::extract::State;
 use fabric::seams::Clock;
 use fabric::seams::real::KernelClock;
+#[cfg(test)]
 use utoipa::IntoParams;
 
 use super::{Names, Shared};
 use crate::backend::{HistoryOf, Read, Result};
-use crate::extract::{At, Params, ReadParams};
+#[cfg(test)]
+use crate::extract::ReadParams;
+use crate::extract::{At, Params};
 use crate::rights;
 use crate::types::{History, Moment};
 
 /// How far a history reaches back unless the request says so.
 const HOUR: Moment = Moment::Ago(3_600_000);
 
+#[cfg(test)]
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
@@ -30,15 +34,16 @@ async fn answer(shared: &Shared, read: &Read, params: &Params, of: HistoryOf) ->
 }
 
 /// What all machines have used.
-#[utoipa::path(get, path = "/v1/history", tag = "cluster", params(ReadParams, Since), responses((status = 200, body = History)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/history", tag = "cluster", params(ReadParams, Since),
+    responses((status = 200, body = History))))]
 pub async fn of_cluster(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<History>> {
     rights::operator(&read.caller)?;
     answer(&shared, &read, &params, HistoryOf::Cluster).await
 }
 
 /// What the machines on a node have used, and the requests of its front door.
-#[utoipa::path(get, path = "/v1/nodes/{node}/history", tag = "nodes",
-    params(ReadParams, Since, ("node" = String, Path)), responses((status = 200, body = History)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/nodes/{node}/history", tag = "nodes",
+    params(ReadParams, Since, ("node" = String, Path)), responses((status = 200, body = History))))]
 pub async fn of_node(
     State(shared): State<Shared>,
     read: Read,
@@ -51,8 +56,8 @@ pub async fn of_node(
 }
 
 /// What the machines of a tenant have used, without those of tenants below it.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/history", tag = "tenants",
-    params(ReadParams, Since, ("tenant" = String, Path)), responses((status = 200, body = History)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/history", tag = "tenants",
+    params(ReadParams, Since, ("tenant" = String, Path)), responses((status = 200, body = History))))]
 pub async fn of_tenant(
     State(shared): State<Shared>,
     read: Read,
@@ -64,8 +69,9 @@ pub async fn of_tenant(
 }
 
 /// What the machines of a service have used, also those that were replaced.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}/history", tag = "services",
-    params(ReadParams, Since, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200, body = History)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}/history", tag = "services",
+    params(ReadParams, Since, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
+    body = History))))]
 pub async fn of_service(
     State(shared): State<Shared>,
     read: Read,
@@ -77,8 +83,9 @@ pub async fn of_service(
 }
 
 /// What a machine has used, on whichever nodes it has run.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/history", tag = "machines",
-    params(ReadParams, Since, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200, body = History)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/history", tag = "machines",
+    params(ReadParams, Since, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
+    body = History))))]
 pub async fn of_machine(
     State(shared): State<Shared>,
     read: Read,

@@ -22,12 +22,16 @@ use tokio_util::io::StreamReader;
 
 use super::{Names, RIGHTS_ENDED, Shared, StreamPlace};
 use crate::backend::{Archive, ImportImage, Query, Read, Result, Write};
-use crate::extract::{At, Input, ListParams, Params, ReadParams, WriteParams};
+use crate::extract::{At, Input, Params};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::respond::{Accepted, Tagged};
 use crate::rights;
+#[cfg(test)]
+use crate::types::Operation;
 use crate::types::{
-    Answer, CheckImage, CreateImage, Image, InspectedImage, List, Operation, PrefetchImage, PullImage, parse_name,
+    Answer, CheckImage, CreateImage, Image, InspectedImage, List, PrefetchImage, PullImage, parse_name,
 };
 
 /// Bytes of one archive.
@@ -40,10 +44,11 @@ const REFUSED: Duration = Duration::from_secs(10);
 const PIECES_AHEAD: usize = 16;
 
 /// A tenant's images by name.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/images", tag = "images",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images", tag = "images",
     params(ListParams, ReadParams, ("tenant" = String, Path),
-        ("reference" = Option<String>, Query, description = "Only those of this name, here or in a registry: `nginx:1.27`")),
-    responses((status = 200, body = List<Image>)))]
+        ("reference" = Option<String>, Query,
+    description = "Only those of this name, here or in a registry: `nginx:1.27`")),
+    responses((status = 200, body = List<Image>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -58,9 +63,9 @@ pub async fn list(
 }
 
 /// Pack files of the host of the node that is asked into an image. Operators only: it reads that host's files.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/images", tag = "images", request_body = CreateImage,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images", tag = "images", request_body = CreateImage,
     params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = Image)))]
+    responses((status = 201, body = Image))))]
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
@@ -94,9 +99,9 @@ fn of_host(mut failure: Failure, node: &Name) -> Failure {
 }
 
 /// One image: what it says about its program, what it was made of, and which nodes have it.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/images/{name}", tag = "images",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images/{name}", tag = "images",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Answer<InspectedImage>)))]
+    responses((status = 200, body = Answer<InspectedImage>))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
@@ -108,9 +113,9 @@ pub async fn inspect(
 }
 
 /// Delete an image that no machine uses.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/images/{name}", tag = "images",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/images/{name}", tag = "images",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 204, description = "Deleted")))]
+    responses((status = 204, description = "Deleted"))))]
 pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
     let (tenant, name) = shared.names(&write.caller, "image", &path)?;
     shared.backend.delete_image(&write, &tenant, &name).await?;
@@ -121,9 +126,10 @@ pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Nam
 ///
 /// The node that is asked does it, and the others get the image from there. An image that has not changed since is not pulled
 /// again. Credentials are shown to the registry for this pull, and kept nowhere.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/pull", tag = "images", request_body = PullImage,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/pull", tag = "images",
+    request_body = PullImage,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation)))]
+    responses((status = 202, body = Operation))))]
 pub async fn pull(
     State(shared): State<Shared>,
     write: Write,
@@ -135,9 +141,10 @@ pub async fn pull(
 }
 
 /// Ask an image's registry whether there is a newer one of its name: `update_available` in the answer.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/check", tag = "images", request_body = CheckImage,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/check", tag = "images",
+    request_body = CheckImage,
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Image)))]
+    responses((status = 200, body = Image))))]
 pub async fn check(
     State(shared): State<Shared>,
     read: Read,
@@ -149,9 +156,10 @@ pub async fn check(
 }
 
 /// Copy an image to nodes before a machine needs it there.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/prefetch", tag = "images", request_body = PrefetchImage,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/prefetch", tag = "images",
+    request_body = PrefetchImage,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation)))]
+    responses((status = 202, body = Operation))))]
 pub async fn prefetch(
     State(shared): State<Shared>,
     write: Write,
@@ -164,9 +172,9 @@ pub async fn prefetch(
 }
 
 /// Get an image as an archive that Docker, podman and skopeo load: an OCI layout as a tar file.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/images/{name}/archive", tag = "images",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images/{name}/archive", tag = "images",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, description = "`application/x-tar`; one that breaks off is not whole")))]
+    responses((status = 200, description = "`application/x-tar`; one that breaks off is not whole"))))]
 pub async fn export(State(shared): State<Shared>, read: Read, At(path): At<Names>) -> Result<Response> {
     let (tenant, name) = shared.names(&read.caller, "image", &path)?;
     let place = shared.place(&read.caller)?;
@@ -190,13 +198,14 @@ fn while_allowed(
 }
 
 /// Make an image of an archive: an OCI layout, or what `docker save` writes, as a tar file; plain, or packed with gzip or zstd.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/archives", tag = "images",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/archives", tag = "images",
     request_body(content = String, content_type = "application/octet-stream", description = "The archive"),
     params(WriteParams, ("tenant" = String, Path),
-        ("name" = Option<String>, Query, description = "Name of the image; without it, one that follows from its name in the archive"),
+        ("name" = Option<String>, Query,
+    description = "Name of the image; without it, one that follows from its name in the archive"),
         ("image" = Option<String>, Query, description = "Which image of several: its name in the archive"),
         ("platform" = Option<String>, Query, description = "For another processor than the node's: `linux/arm64`")),
-    responses((status = 201, body = Image)))]
+    responses((status = 201, body = Image))))]
 pub async fn import(
     State(shared): State<Shared>,
     write: Write,

@@ -9,17 +9,19 @@ use fabric::model::Name;
 use super::disks::check;
 use super::{Names, Shared};
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input, ListParams, Params, ReadParams, WriteParams};
+use crate::extract::{At, Input, Params};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::respond::Accepted;
 use crate::rights;
-use crate::types::{
-    AdoptVolumes, AdoptedVolumes, KeptVolume, List, MoveVolume, Operation, RestoreKeptVolume, parse_name,
-};
+#[cfg(test)]
+use crate::types::Operation;
+use crate::types::{AdoptVolumes, AdoptedVolumes, KeptVolume, List, MoveVolume, RestoreKeptVolume, parse_name};
 
 /// Contents of deleted volumes and others that nodes keep aside, by tenant and volume.
-#[utoipa::path(get, path = "/v1/kept-volumes", tag = "volumes",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/kept-volumes", tag = "volumes",
     params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Only those of this tenant")),
-    responses((status = 200, body = List<KeptVolume>)))]
+    responses((status = 200, body = List<KeptVolume>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -33,8 +35,9 @@ pub async fn list(
 }
 
 /// Keep the volumes in the data directory of a former node, on the host of the node that is asked. Operators only.
-#[utoipa::path(post, path = "/v1/kept-volumes", tag = "volumes", request_body = AdoptVolumes, params(WriteParams),
-    responses((status = 200, body = AdoptedVolumes)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/kept-volumes", tag = "volumes", request_body = AdoptVolumes,
+    params(WriteParams),
+    responses((status = 200, body = AdoptedVolumes))))]
 pub async fn adopt(
     State(shared): State<Shared>,
     write: Write,
@@ -46,9 +49,10 @@ pub async fn adopt(
 }
 
 /// Give a volume a kept content back, or make a volume of it. The content that the volume has is kept aside instead.
-#[utoipa::path(post, path = "/v1/kept-volumes/{id}/restore", tag = "volumes", request_body = RestoreKeptVolume,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/kept-volumes/{id}/restore", tag = "volumes",
+    request_body = RestoreKeptVolume,
     params(WriteParams, ("id" = String, Path)),
-    responses((status = 202, body = Operation)))]
+    responses((status = 202, body = Operation))))]
 pub async fn restore(
     State(shared): State<Shared>,
     write: Write,
@@ -61,8 +65,9 @@ pub async fn restore(
 }
 
 /// Delete a kept content.
-#[utoipa::path(delete, path = "/v1/kept-volumes/{id}", tag = "volumes", params(WriteParams, ("id" = String, Path)),
-    responses((status = 204, description = "Deleted")))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/kept-volumes/{id}", tag = "volumes", params(WriteParams,
+    ("id" = String, Path)),
+    responses((status = 204, description = "Deleted"))))]
 pub async fn delete(State(shared): State<Shared>, write: Write, At(id): At<String>) -> Result<StatusCode> {
     check(&write.caller)?;
     shared.backend.delete_kept(&write, &id).await?;
@@ -70,9 +75,10 @@ pub async fn delete(State(shared): State<Shared>, write: Write, At(id): At<Strin
 }
 
 /// Carry a volume that no machine uses to another node. One that a machine uses moves with that.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/move", tag = "volumes", request_body = MoveVolume,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/move", tag = "volumes",
+    request_body = MoveVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation)))]
+    responses((status = 202, body = Operation))))]
 pub async fn move_volume(
     State(shared): State<Shared>,
     write: Write,

@@ -36,12 +36,12 @@ fn key(params: &Params) -> Result<String> {
 }
 
 /// Keys of a key-value store, in their order.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/kv/{name}", tag = "kv",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/kv/{name}", tag = "kv",
     params(("tenant" = String, Path), ("name" = String, Path, description = "Name of the store: that of its app"),
         ("prefix" = Option<String>, Query, description = "Only keys that begin so"),
         ("limit" = Option<u32>, Query, description = "At most this many items, 1 to 1000"),
         ("cursor" = Option<String>, Query, description = "`next_cursor` of the part before")),
-    responses((status = 200, body = List<StoredKey>)))]
+    responses((status = 200, body = List<StoredKey>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -61,9 +61,9 @@ pub async fn list(
 }
 
 /// The value of a key.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/kv/{name}/value", tag = "kv",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/kv/{name}/value", tag = "kv",
     params(("tenant" = String, Path), ("name" = String, Path), ("key" = String, Query, description = "The key")),
-    responses((status = 200, description = "`application/octet-stream`")))]
+    responses((status = 200, description = "`application/octet-stream`"))))]
 pub async fn get(State(shared): State<Shared>, read: Read, params: Params, At(path): At<Names>) -> Result<Response> {
     let (key, list) = (key(&params)?, format!("smartnode app kv list {}", path.1));
     match ask(&shared, &read.caller, path, AskV1::Get { key: key.clone() }).await? {
@@ -74,13 +74,13 @@ pub async fn get(State(shared): State<Shared>, read: Read, params: Params, At(pa
 }
 
 /// Write a value. The last writer wins.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/kv/{name}/value", tag = "kv",
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/kv/{name}/value", tag = "kv",
     request_body(content = String, content_type = "application/octet-stream", description = "The value, at most 1 MiB"),
     params(("tenant" = String, Path), ("name" = String, Path), ("key" = String, Query, description = "The key"),
         ("ttl" = Option<u64>, Query, description = "It expires after so many seconds"),
         ("metadata" = Option<String>, Query, description = "Noted beside the value: JSON"),
         ("dry_run" = Option<bool>, Query, description = "Check everything, but change nothing")),
-    responses((status = 204, description = "Written")))]
+    responses((status = 204, description = "Written"))))]
 pub async fn put(
     State(shared): State<Shared>,
     write: Write,
@@ -94,10 +94,10 @@ pub async fn put(
 }
 
 /// Delete a key, if it is there.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/kv/{name}/value", tag = "kv",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/kv/{name}/value", tag = "kv",
     params(("tenant" = String, Path), ("name" = String, Path), ("key" = String, Query, description = "The key"),
         ("dry_run" = Option<bool>, Query, description = "Check everything, but change nothing")),
-    responses((status = 204, description = "Deleted")))]
+    responses((status = 204, description = "Deleted"))))]
 pub async fn delete(
     State(shared): State<Shared>,
     write: Write,

@@ -8,7 +8,9 @@ use fabric::model::Domain;
 
 use super::{Names, Shared};
 use crate::backend::{Read, Result, Write};
-use crate::extract::{At, Input, ReadParams, WriteParams};
+use crate::extract::{At, Input};
+#[cfg(test)]
+use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::rights;
 use crate::types::{BeginLogin, BegunLogin, FinishLogin, LoggedIn, LoginWays, SetDoorLogin, Sso};
@@ -25,14 +27,15 @@ fn check_return(headers: &HeaderMap, redirect_uri: Option<&String>) -> Result<()
 }
 
 /// The ways to log in.
-#[utoipa::path(get, path = "/v1/login", tag = "logins", responses((status = 200, body = LoginWays)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/login", tag = "logins", responses((status = 200, body = LoginWays))))]
 pub async fn ways(State(shared): State<Shared>) -> Json<LoginWays> {
     Json(LoginWays { sso: shared.backend.has_sso() })
 }
 
 /// Begin a login at the provider.
-#[utoipa::path(post, path = "/v1/login/begin", tag = "logins", request_body = BeginLogin,
-    responses((status = 200, body = BegunLogin), (status = 404, description = "There is no provider", body = crate::types::Problem)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/login/begin", tag = "logins", request_body = BeginLogin,
+    responses((status = 200, body = BegunLogin), (status = 404, description = "There is no provider",
+    body = crate::types::Problem))))]
 pub async fn begin(
     State(shared): State<Shared>,
     headers: HeaderMap,
@@ -43,8 +46,9 @@ pub async fn begin(
 }
 
 /// Finish a login, at any voter.
-#[utoipa::path(post, path = "/v1/login/finish", tag = "logins", request_body = FinishLogin,
-    responses((status = 200, body = LoggedIn), (status = 404, description = "There is no provider", body = crate::types::Problem)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/login/finish", tag = "logins", request_body = FinishLogin,
+    responses((status = 200, body = LoggedIn), (status = 404, description = "There is no provider",
+    body = crate::types::Problem))))]
 pub async fn finish(
     State(shared): State<Shared>,
     headers: HeaderMap,
@@ -55,32 +59,36 @@ pub async fn finish(
 }
 
 /// The provider of logins.
-#[utoipa::path(get, path = "/v1/sso", tag = "logins", params(ReadParams),
-    responses((status = 200, body = Sso), (status = 404, description = "There is none", body = crate::types::Problem)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sso", tag = "logins", params(ReadParams),
+    responses((status = 200, body = Sso), (status = 404, description = "There is none",
+    body = crate::types::Problem))))]
 pub async fn sso(State(shared): State<Shared>, read: Read) -> Result<Json<Sso>> {
     rights::operator(&read.caller)?;
     Ok(Json(shared.backend.sso(&read).await?))
 }
 
 /// Set the provider of logins, after asking it for its configuration. Operators only.
-#[utoipa::path(put, path = "/v1/sso", tag = "logins", request_body = Sso, params(WriteParams),
-    responses((status = 204, description = "Set")))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/sso", tag = "logins", request_body = Sso, params(WriteParams),
+    responses((status = 204, description = "Set"))))]
 pub async fn set_sso(State(shared): State<Shared>, write: Write, Input(sso): Input<Sso>) -> Result<StatusCode> {
     rights::operator(&write.caller)?;
     shared.backend.set_sso(&write, Some(sso)).await.map(|()| StatusCode::NO_CONTENT)
 }
 
 /// Delete the provider of logins. The tokens of past logins stay valid. Operators only.
-#[utoipa::path(delete, path = "/v1/sso", tag = "logins", params(WriteParams),
-    responses((status = 204, description = "Deleted"), (status = 404, description = "There is none", body = crate::types::Problem)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/sso", tag = "logins", params(WriteParams),
+    responses((status = 204, description = "Deleted"), (status = 404, description = "There is none",
+    body = crate::types::Problem))))]
 pub async fn delete_sso(State(shared): State<Shared>, write: Write) -> Result<StatusCode> {
     rights::operator(&write.caller)?;
     shared.backend.set_sso(&write, None).await.map(|()| StatusCode::NO_CONTENT)
 }
 
 /// Say who gets through the front doors to a domain, also before anything has it.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/domains/{domain}/login", tag = "domains", request_body = SetDoorLogin,
-    params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200, body = SetDoorLogin)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/domains/{domain}/login", tag = "domains",
+    request_body = SetDoorLogin,
+    params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200,
+    body = SetDoorLogin))))]
 pub async fn set_door(
     State(shared): State<Shared>,
     write: Write,

@@ -5,7 +5,9 @@ use axum::extract::State;
 
 use super::Shared;
 use crate::backend::{LogSearch, Read, Result, Write};
-use crate::extract::{At, Input, Params, ReadParams, WriteParams};
+use crate::extract::{At, Input, Params};
+#[cfg(test)]
+use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::types::{FoundLines, LogRetention};
 
@@ -15,15 +17,17 @@ const LINES: [u32; 2] = [1_000, 10_000];
 const TEXT_BYTES_MAX: usize = 1_024;
 
 /// Search the logs of all machines that a tenant has or had.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/logs", tag = "logs",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/logs", tag = "logs",
     params(ReadParams, ("tenant" = String, Path),
         ("search" = Option<String>, Query, description = "Only lines with this text, in any case"),
-        ("name" = Option<String>, Query, description = "Only lines of this machine, or of the machines of this service"),
+        ("name" = Option<String>, Query,
+    description = "Only lines of this machine, or of the machines of this service"),
         ("since" = Option<String>, Query,
             description = "No lines from before: a duration until now, such as `3d`, a time, or seconds since 1970"),
         ("until" = Option<String>, Query, description = "No lines from this moment on, written like `since`"),
-        ("lines" = Option<u32>, Query, minimum = 1, maximum = 10_000, description = "So many of the newest; 1,000 without it")),
-    responses((status = 200, body = FoundLines)))]
+        ("lines" = Option<u32>, Query, minimum = 1, maximum = 10_000,
+    description = "So many of the newest; 1,000 without it")),
+    responses((status = 200, body = FoundLines))))]
 pub async fn search(
     State(shared): State<Shared>,
     read: Read,
@@ -49,15 +53,16 @@ pub async fn search(
 }
 
 /// How much of a tenant's logs is kept.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/log-retention", tag = "logs",
-    params(ReadParams, ("tenant" = String, Path)), responses((status = 200, body = LogRetention)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/log-retention", tag = "logs",
+    params(ReadParams, ("tenant" = String, Path)), responses((status = 200, body = LogRetention))))]
 pub async fn retention(State(shared): State<Shared>, read: Read, At(tenant): At<String>) -> Result<Json<LogRetention>> {
     Ok(Json(shared.backend.log_retention(&read, &shared.tenant(&read.caller, &tenant)?).await?))
 }
 
 /// Change how much is kept. A tenant cannot change what was set from above.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/log-retention", tag = "logs", request_body = LogRetention,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = LogRetention)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/log-retention", tag = "logs",
+    request_body = LogRetention,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = LogRetention))))]
 pub async fn set_retention(
     State(shared): State<Shared>,
     write: Write,

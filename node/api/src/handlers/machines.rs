@@ -8,7 +8,9 @@ use fabric::model;
 
 use super::{Names, Shared, node_of, update};
 use crate::backend::{MachineView, Query, Read, Result, Write};
-use crate::extract::{At, Input, ListParams, Params, ReadParams, WaitParams, WriteParams};
+use crate::extract::{At, Input, Params};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
 use crate::respond::{Accepted, Tagged};
 use crate::rights;
@@ -20,8 +22,8 @@ fn tagged(view: MachineView) -> Tagged<Machine> {
 }
 
 /// A tenant's machines by name.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/machines", tag = "machines",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Machine>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines", tag = "machines",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Machine>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -35,9 +37,10 @@ pub async fn list(
 }
 
 /// Make a machine and find it a place.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/machines", tag = "machines", request_body = CreateMachine,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines", tag = "machines",
+    request_body = CreateMachine,
     params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = Machine)))]
+    responses((status = 201, body = Machine))))]
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
@@ -57,11 +60,11 @@ pub async fn create(
 }
 
 /// One machine; with `wait`, once it is so (204 when it is gone as wanted).
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
     params(ReadParams, WaitParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Answer<Machine>), (status = 204, description = "Gone, as wanted"),
         (status = 409, description = "It will not get there", body = Problem),
-        (status = 504, description = "Not yet", body = Problem)))]
+        (status = 504, description = "Not yet", body = Problem))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
@@ -102,9 +105,10 @@ pub async fn inspect(
 /// Change a machine in place.
 ///
 /// The answer says what changed at once, and for what the machine restarts. With `dry_run` it says so and nothing is changed.
-#[utoipa::path(patch, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines", request_body = UpdateMachine,
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
+    request_body = UpdateMachine,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = UpdatedMachine)))]
+    responses((status = 200, body = UpdatedMachine))))]
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,
@@ -122,34 +126,34 @@ async fn desire(shared: Shared, write: Write, path: Names, desired: model::Desir
 }
 
 /// Delete a machine and its disk.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, description = "Its node destroys it", body = Machine)))]
+    responses((status = 202, description = "Its node destroys it", body = Machine))))]
 pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Machine>> {
     let view = desire(shared, write, path, model::Desired::Deleted).await?;
     Ok(Tagged { status: StatusCode::ACCEPTED, revision: view.record.revision, body: view.into() })
 }
 
 /// Start a machine.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/start", tag = "machines",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/start", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Machine)))]
+    responses((status = 200, body = Machine))))]
 pub async fn start(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Machine>> {
     Ok(tagged(desire(shared, write, path, model::Desired::Running).await?))
 }
 
 /// Stop a machine; its disk stays.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/stop", tag = "machines",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/stop", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Machine)))]
+    responses((status = 200, body = Machine))))]
 pub async fn stop(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Machine>> {
     Ok(tagged(desire(shared, write, path, model::Desired::Stopped).await?))
 }
 
 /// Stop and start a machine once.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/restart", tag = "machines",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/restart", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Machine)))]
+    responses((status = 200, body = Machine))))]
 pub async fn restart(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Machine>> {
     let (tenant, name) = shared.names(&write.caller, "machine", &path)?;
     Ok(tagged(shared.backend.restart(&write, &tenant, &name).await?))
@@ -163,9 +167,9 @@ pub async fn restart(State(shared): State<Shared>, write: Write, At(path): At<Na
 /// A repeated `Idempotency-Key` moves nothing again, through whichever node it comes, also when the machine is where it was
 /// to go by then. It gets the operation that it began, or, where that is not known any more, one that ends as the move does.
 /// What failed before its move had begun is tried again.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/move", tag = "machines",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/move", tag = "machines",
     request_body = MoveMachine, params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation)))]
+    responses((status = 202, body = Operation))))]
 pub async fn move_machine(
     State(shared): State<Shared>,
     write: Write,
@@ -182,9 +186,9 @@ pub async fn move_machine(
 ///
 /// The machine stays where it is. If it has been stopped for the move already, it is started there again. Refused once the
 /// destination owns it.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/machines/{name}/move", tag = "machines",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/machines/{name}/move", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Machine)))]
+    responses((status = 200, body = Machine))))]
 pub async fn cancel_move(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Machine>> {
     let (tenant, name) = shared.names(&write.caller, "machine", &path)?;
     Ok(tagged(shared.backend.cancel_move(&write, &tenant, &name).await?))

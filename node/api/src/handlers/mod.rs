@@ -50,6 +50,7 @@ use crate::types::parse_name;
 /// A tenant and the name of something below it, as they stand in a path.
 type Names = (String, String);
 
+#[cfg(test)]
 #[derive(Debug, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]

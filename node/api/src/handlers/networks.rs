@@ -7,14 +7,16 @@ use fabric::model::firewall::Protocol;
 
 use super::{Names, Shared};
 use crate::backend::{Query, Read, Result, Sent, Write};
-use crate::extract::{At, Input, ListParams, Params, ReadParams, WriteParams};
+use crate::extract::{At, Input, Params};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::respond::Tagged;
 use crate::types::{Answer, CreateNetwork, Firewall, List, Machine, Network, Trace, parse_rules};
 
 /// A tenant's networks by name.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/networks", tag = "networks",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Network>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks", tag = "networks",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Network>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -27,9 +29,10 @@ pub async fn list(
 }
 
 /// Make a network.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/networks", tag = "networks", request_body = CreateNetwork,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/networks", tag = "networks",
+    request_body = CreateNetwork,
     params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = Network)))]
+    responses((status = 201, body = Network))))]
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
@@ -42,9 +45,9 @@ pub async fn create(
 }
 
 /// One network, with the machines in it.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/networks/{name}", tag = "networks",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks/{name}", tag = "networks",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Answer<Network>)))]
+    responses((status = 200, body = Answer<Network>))))]
 pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Names>) -> Result<Tagged<Answer<Network>>> {
     let (tenant, name) = shared.names(&read.caller, "network", &path)?;
     let one = shared.backend.network(&read, &tenant, &name).await?;
@@ -52,12 +55,12 @@ pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Name
 }
 
 /// Where a packet of a machine would go.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/trace", tag = "networks",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/trace", tag = "networks",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
         ("to" = String, Query, description = "Name of another machine, or an address"),
         ("protocol" = Option<String>, Query, description = "`tcp`, `udp`, or without it `icmp`"),
         ("port" = Option<u16>, Query, description = "The target's port")),
-    responses((status = 200, body = Trace)))]
+    responses((status = 200, body = Trace))))]
 pub async fn trace(
     State(shared): State<Shared>,
     read: Read,
@@ -81,9 +84,9 @@ pub async fn trace(
 }
 
 /// Delete a network that no machine is in.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/networks/{name}", tag = "networks",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/networks/{name}", tag = "networks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 204, description = "Deleted")))]
+    responses((status = 204, description = "Deleted"))))]
 pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
     let (tenant, name) = shared.names(&write.caller, "network", &path)?;
     shared.backend.delete_network(&write, &tenant, &name).await?;
@@ -91,9 +94,10 @@ pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Nam
 }
 
 /// Replace the rules of a network.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/networks/{name}/firewall", tag = "networks", request_body = Firewall,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/networks/{name}/firewall", tag = "networks",
+    request_body = Firewall,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Network)))]
+    responses((status = 200, body = Network))))]
 pub async fn guard(
     State(shared): State<Shared>,
     write: Write,
@@ -106,9 +110,10 @@ pub async fn guard(
 }
 
 /// Replace the rules of a machine.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/machines/{name}/firewall", tag = "networks", request_body = Firewall,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/machines/{name}/firewall", tag = "networks",
+    request_body = Firewall,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Machine)))]
+    responses((status = 200, body = Machine))))]
 pub async fn guard_machine(
     State(shared): State<Shared>,
     write: Write,

@@ -7,15 +7,19 @@ use fabric::limits::BALANCE_AFTER_MS;
 
 use super::Shared;
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input, ListParams, Params, ReadParams, WriteParams};
+use crate::extract::{At, Input, Params};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::respond::{Accepted, Tagged};
 use crate::rights;
-use crate::types::{Answer, BalanceNodes, List, Node, Operation};
+#[cfg(test)]
+use crate::types::Operation;
+use crate::types::{Answer, BalanceNodes, List, Node};
 
 /// Admitted nodes by name.
-#[utoipa::path(get, path = "/v1/nodes", tag = "nodes", params(ListParams, ReadParams),
-    responses((status = 200, body = List<Node>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/nodes", tag = "nodes", params(ListParams, ReadParams),
+    responses((status = 200, body = List<Node>))))]
 pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Node>>> {
     rights::cluster_read(&read.caller)?;
     let page = shared.backend.list_nodes(&read, &query).await?;
@@ -23,8 +27,9 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Res
 }
 
 /// One node, by name or id.
-#[utoipa::path(get, path = "/v1/nodes/{node}", tag = "nodes", params(ReadParams, ("node" = String, Path)),
-    responses((status = 200, body = Answer<Node>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/nodes/{node}", tag = "nodes", params(ReadParams, ("node" = String,
+    Path)),
+    responses((status = 200, body = Answer<Node>))))]
 pub async fn inspect(State(shared): State<Shared>, read: Read, At(node): At<String>) -> Result<Tagged<Answer<Node>>> {
     rights::cluster_read(&read.caller)?;
     let one = shared.backend.node(&read, &node).await?;
@@ -38,15 +43,17 @@ async fn set_cordon(shared: Shared, write: Write, node: String, cordoned: bool) 
 }
 
 /// Place no new machines there.
-#[utoipa::path(post, path = "/v1/nodes/{node}/cordon", tag = "nodes", params(WriteParams, ("node" = String, Path)),
-    responses((status = 200, body = Answer<Node>)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/cordon", tag = "nodes", params(WriteParams,
+    ("node" = String, Path)),
+    responses((status = 200, body = Answer<Node>))))]
 pub async fn cordon(State(shared): State<Shared>, write: Write, At(node): At<String>) -> Result<Tagged<Answer<Node>>> {
     set_cordon(shared, write, node, true).await
 }
 
 /// Place machines there again; ends draining, too.
-#[utoipa::path(post, path = "/v1/nodes/{node}/uncordon", tag = "nodes", params(WriteParams, ("node" = String, Path)),
-    responses((status = 200, body = Answer<Node>)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/uncordon", tag = "nodes", params(WriteParams,
+    ("node" = String, Path)),
+    responses((status = 200, body = Answer<Node>))))]
 pub async fn uncordon(
     State(shared): State<Shared>,
     write: Write,
@@ -58,8 +65,9 @@ pub async fn uncordon(
 /// Cordon, and move every machine away, several at a time, and the volumes that no machine takes along.
 ///
 /// Uncordoning the node ends that. `moves` tells of each machine; in a dry run, where it would go as things are now.
-#[utoipa::path(post, path = "/v1/nodes/{node}/drain", tag = "nodes", params(WriteParams, ("node" = String, Path)),
-    responses((status = 202, body = Operation)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/drain", tag = "nodes", params(WriteParams,
+    ("node" = String, Path)),
+    responses((status = 202, body = Operation))))]
 pub async fn drain(State(shared): State<Shared>, write: Write, At(node): At<String>) -> Result<Accepted> {
     rights::about_node(&*shared.backend, &write.caller, &node).await?;
     Ok(Accepted(shared.backend.drain(&write, &node).await?.into()))
@@ -69,7 +77,8 @@ pub async fn drain(State(shared): State<Shared>, write: Write, At(node): At<Stri
 ///
 /// Nothing moves while the nodes are nearly even, so this may be asked for again and again. Pinned machines stay, exclusive ones
 /// move only where no other one would do. `moves` tells which; with `dry_run`, which would.
-#[utoipa::path(post, path = "/v1/balance", tag = "nodes", params(WriteParams), responses((status = 202, body = Operation)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/balance", tag = "nodes", params(WriteParams), responses((status = 202,
+    body = Operation))))]
 pub async fn balance(State(shared): State<Shared>, write: Write) -> Result<Accepted> {
     rights::operator(&write.caller)?;
     Ok(Accepted(shared.backend.balance(&write).await?.into()))
@@ -78,8 +87,9 @@ pub async fn balance(State(shared): State<Shared>, write: Write) -> Result<Accep
 /// Have the cluster balance its nodes itself, or no more.
 ///
 /// It moves a few machines at a time, and none twice within an hour. `status` shows when it does, and why it does not at present.
-#[utoipa::path(put, path = "/v1/balance", tag = "nodes", request_body = BalanceNodes, params(WriteParams),
-    responses((status = 200, body = BalanceNodes)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/balance", tag = "nodes", request_body = BalanceNodes,
+    params(WriteParams),
+    responses((status = 200, body = BalanceNodes))))]
 pub async fn balance_after(
     State(shared): State<Shared>,
     write: Write,
@@ -95,11 +105,12 @@ pub async fn balance_after(
 }
 
 /// Remove a node: its certificate is void everywhere.
-#[utoipa::path(delete, path = "/v1/nodes/{node}", tag = "nodes",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/nodes/{node}", tag = "nodes",
     params(WriteParams, ("node" = String, Path),
-        ("force" = Option<bool>, Query, description = "Although it owns machines, which start elsewhere, or the last copies of \
+        ("force" = Option<bool>, Query,
+    description = "Although it owns machines, which start elsewhere, or the last copies of \
             volumes, which end with it")),
-    responses((status = 204, description = "Removed")))]
+    responses((status = 204, description = "Removed"))))]
 pub async fn remove(
     State(shared): State<Shared>,
     write: Write,

@@ -6,12 +6,14 @@ use axum::http::StatusCode;
 
 use super::{Names, Shared};
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input, ListParams, ReadParams, WriteParams};
+use crate::extract::{At, Input};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::types::{CreateVpnClient, Floating, List, NetworkReach, PutFloating, SetRoutes, VpnClient, parse_name};
 
 /// A tenant's VPN clients by name.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<VpnClient>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<VpnClient>))))]
 pub async fn list_clients(
     State(shared): State<Shared>,
     read: Read,
@@ -24,8 +26,9 @@ pub async fn list_clients(
 }
 
 /// Let a laptop or phone into a network by WireGuard.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks", request_body = CreateVpnClient,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = VpnClient)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
+    request_body = CreateVpnClient,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = VpnClient))))]
 pub async fn create_client(
     State(shared): State<Shared>,
     write: Write,
@@ -37,8 +40,9 @@ pub async fn create_client(
 }
 
 /// Revoke a VPN client. The role `member` revokes only those that it has made.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/vpn-clients/{name}", tag = "networks",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 204, description = "Deleted")))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/vpn-clients/{name}", tag = "networks",
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 204,
+    description = "Deleted"))))]
 pub async fn delete_client(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
     let (tenant, name) = shared.names(&write.caller, "vpn", &path)?;
     shared.backend.delete_vpn_client(&write, &tenant, &name).await?;
@@ -46,8 +50,10 @@ pub async fn delete_client(State(shared): State<Shared>, write: Write, At(path):
 }
 
 /// Make a floating address, or change its machines. Its network lists it.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/floating/{name}", tag = "networks", request_body = PutFloating,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200, body = Floating)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/floating/{name}", tag = "networks",
+    request_body = PutFloating,
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
+    body = Floating))))]
 pub async fn put_floating(
     State(shared): State<Shared>,
     write: Write,
@@ -59,8 +65,9 @@ pub async fn put_floating(
 }
 
 /// Delete a floating address.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/floating/{name}", tag = "networks",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 204, description = "Deleted")))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/floating/{name}", tag = "networks",
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 204,
+    description = "Deleted"))))]
 pub async fn delete_floating(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
     let (tenant, name) = shared.names(&write.caller, "floating", &path)?;
     shared.backend.delete_floating(&write, &tenant, &name).await?;
@@ -68,8 +75,10 @@ pub async fn delete_floating(State(shared): State<Shared>, write: Write, At(path
 }
 
 /// Replace the routes of a network.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/networks/{name}/routes", tag = "networks", request_body = SetRoutes,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200, body = NetworkReach)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/networks/{name}/routes", tag = "networks",
+    request_body = SetRoutes,
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
+    body = NetworkReach))))]
 pub async fn set_routes(
     State(shared): State<Shared>,
     write: Write,

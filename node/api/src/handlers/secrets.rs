@@ -6,14 +6,16 @@ use axum::http::StatusCode;
 
 use super::{Names, Shared};
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input, ListParams, ReadParams, WriteParams};
+use crate::extract::{At, Input};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::respond::Tagged;
 use crate::rights;
 use crate::types::{Answer, List, RotatedSecrets, Secret, SetSecret};
 
 /// A tenant's secrets by name, without their values.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/secrets", tag = "secrets",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Secret>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/secrets", tag = "secrets",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Secret>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -26,9 +28,9 @@ pub async fn list(
 }
 
 /// One secret, without its value.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Answer<Secret>)))]
+    responses((status = 200, body = Answer<Secret>))))]
 pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Names>) -> Result<Tagged<Answer<Secret>>> {
     let (tenant, name) = shared.names(&read.caller, "secret", &path)?;
     let one = shared.backend.secret(&read, &tenant, &name).await?;
@@ -38,9 +40,10 @@ pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Name
 /// Give a secret a value, and make it if there is none.
 ///
 /// Machines keep the value that they were made with. Name the secret in their specification anew to give them this one.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets", request_body = SetSecret,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
+    request_body = SetSecret,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Secret)))]
+    responses((status = 200, body = Secret))))]
 pub async fn set(
     State(shared): State<Shared>,
     write: Write,
@@ -53,9 +56,9 @@ pub async fn set(
 }
 
 /// Delete a secret that nothing uses.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 204, description = "Deleted")))]
+    responses((status = 204, description = "Deleted"))))]
 pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
     let (tenant, name) = shared.names(&write.caller, "secret", &path)?;
     shared.backend.delete_secret(&write, &tenant, &name).await?;
@@ -63,8 +66,8 @@ pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Nam
 }
 
 /// Encrypt all secrets of the cluster with a new key. Operators only.
-#[utoipa::path(post, path = "/v1/secrets/rotate", tag = "secrets", params(WriteParams),
-    responses((status = 200, body = RotatedSecrets)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/secrets/rotate", tag = "secrets", params(WriteParams),
+    responses((status = 200, body = RotatedSecrets))))]
 pub async fn rotate(State(shared): State<Shared>, write: Write) -> Result<Json<RotatedSecrets>> {
     rights::operator(&write.caller)?;
     Ok(Json(shared.backend.rotate_secrets(&write).await?))

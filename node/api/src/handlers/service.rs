@@ -8,7 +8,9 @@ use fabric::model::{self, Name, ServiceChange, ServiceOrder};
 
 use super::{Names, Shared, node_of, update};
 use crate::backend::{Backend, Query, Read, Result, Write};
-use crate::extract::{At, Input, ListParams, Params, ReadParams, WaitParams, WriteParams, not_understood};
+use crate::extract::{At, Input, Params, not_understood};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
 use crate::respond::Tagged;
 use crate::rights;
@@ -16,8 +18,8 @@ use crate::types::*;
 use crate::waiting::Waiter;
 
 /// A tenant's services by name.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/services", tag = "services",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Service>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services", tag = "services",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Service>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -32,9 +34,10 @@ pub async fn list(
 /// Make a service or a job.
 ///
 /// Its machines follow: caretakers make them, and keep as many as asked for.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/services", tag = "services", request_body = CreateService,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services", tag = "services",
+    request_body = CreateService,
     params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = Service)))]
+    responses((status = 201, body = Service))))]
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
@@ -51,11 +54,11 @@ pub async fn create(
 }
 
 /// One service; with `wait=ready`, once all its machines are as asked for, or its job has run.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
     params(ReadParams, WaitParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Answer<Service>),
         (status = 409, description = "It will not get there", body = Problem),
-        (status = 504, description = "Not yet", body = Problem)))]
+        (status = 504, description = "Not yet", body = Problem))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
@@ -123,9 +126,10 @@ pub fn is_open(service: &Service) -> Result<Option<String>> {
 /// Change a service.
 ///
 /// The answer says what holds at once, and for what its machines are replaced. With `dry_run` it says so and nothing is changed.
-#[utoipa::path(patch, path = "/v1/tenants/{tenant}/services/{name}", tag = "services", request_body = UpdateService,
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
+    request_body = UpdateService,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = UpdatedService)))]
+    responses((status = 200, body = UpdatedService))))]
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,
@@ -175,9 +179,9 @@ async fn change(shared: Shared, write: Write, path: Names, change: ServiceChange
 }
 
 /// Return to what the machines of a service were made of before.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/rollback", tag = "services",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/rollback", tag = "services",
     request_body = RollBackService, params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Service)))]
+    responses((status = 200, body = Service))))]
 pub async fn roll_back(
     State(shared): State<Shared>,
     write: Write,
@@ -213,25 +217,25 @@ async fn return_once(
 }
 
 /// Go on with an update that was paused.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/resume", tag = "services",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/resume", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Service)))]
+    responses((status = 200, body = Service))))]
 pub async fn resume(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Service>> {
     change(shared, write, path, ServiceChange::Resume).await
 }
 
 /// Run a job once, now.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/run", tag = "services",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/run", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Service)))]
+    responses((status = 200, body = Service))))]
 pub async fn run(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Service>> {
     change(shared, write, path, ServiceChange::Run).await
 }
 
 /// Delete a service and its machines.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 204, description = "Deleted; its machines follow")))]
+    responses((status = 204, description = "Deleted; its machines follow"))))]
 pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
     let (tenant, name) = shared.names(&write.caller, "service", &path)?;
     shared.backend.delete_service(&write, &tenant, &name).await?;

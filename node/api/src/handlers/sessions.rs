@@ -32,7 +32,8 @@ fn holder(shared: &Shared, caller: &Caller) -> Result<String> {
 }
 
 /// Make a code by which a browser begins a session with your rights, once.
-#[utoipa::path(post, path = "/v1/session/codes", tag = "sessions", responses((status = 200, body = SessionCode)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/session/codes", tag = "sessions", responses((status = 200,
+    body = SessionCode))))]
 pub async fn make_code(
     State(shared): State<Shared>,
     read: Read,
@@ -44,7 +45,8 @@ pub async fn make_code(
 }
 
 /// Begin a session with the token or the code in `Authorization`. Later requests to this node need its cookie and its key.
-#[utoipa::path(post, path = "/v1/session", tag = "sessions", responses((status = 200, body = NewSession)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/session", tag = "sessions", responses((status = 200,
+    body = NewSession))))]
 pub async fn begin(
     State(shared): State<Shared>,
     read: Read,
@@ -59,7 +61,8 @@ pub async fn begin(
 }
 
 /// End the session of this request, with its streams and terminals.
-#[utoipa::path(delete, path = "/v1/session", tag = "sessions", responses((status = 204, description = "Ended")))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/session", tag = "sessions", responses((status = 204,
+    description = "Ended"))))]
 pub async fn end(State(shared): State<Shared>, read: Read) -> Response {
     (StatusCode::NO_CONTENT, [(SET_COOKIE, shared.sessions.end(read.caller.session))]).into_response()
 }

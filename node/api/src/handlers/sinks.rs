@@ -4,14 +4,18 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 
-use super::{Shared, Whose};
+use super::Shared;
+#[cfg(test)]
+use super::Whose;
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input, ListParams, Params, ReadParams, WriteParams};
+use crate::extract::{At, Input, Params};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::types::{Alarms, List, MuteAlarms, PutSink, Sink, parse_name};
 
 /// Sinks, without their secrets. Operators get those of all tenants, too.
-#[utoipa::path(get, path = "/v1/sinks", tag = "sinks", params(ListParams, ReadParams, Whose),
-    responses((status = 200, body = List<Sink>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sinks", tag = "sinks", params(ListParams, ReadParams, Whose),
+    responses((status = 200, body = List<Sink>))))]
 pub async fn list(State(shared): State<Shared>, read: Read, query: Query, params: Params) -> Result<Json<List<Sink>>> {
     let tenant = shared.scope(&read.caller, &params)?;
     let page = shared.backend.list_sinks(&read, tenant.as_ref(), &query).await?;
@@ -19,8 +23,8 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query, params
 }
 
 /// Make a sink, which gets what happens from now on. One that is replaced goes on where it was, with a new secret.
-#[utoipa::path(put, path = "/v1/sinks/{name}", tag = "sinks", request_body = PutSink,
-    params(WriteParams, Whose, ("name" = String, Path)), responses((status = 200, body = Sink)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/sinks/{name}", tag = "sinks", request_body = PutSink,
+    params(WriteParams, Whose, ("name" = String, Path)), responses((status = 200, body = Sink))))]
 pub async fn put(
     State(shared): State<Shared>,
     write: Write,
@@ -33,8 +37,8 @@ pub async fn put(
 }
 
 /// Send a sink a test. It has arrived when `sent_to` has reached the `revision` of this answer.
-#[utoipa::path(post, path = "/v1/sinks/{name}/test", tag = "sinks",
-    params(WriteParams, Whose, ("name" = String, Path)), responses((status = 200, body = Sink)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sinks/{name}/test", tag = "sinks",
+    params(WriteParams, Whose, ("name" = String, Path)), responses((status = 200, body = Sink))))]
 pub async fn test(
     State(shared): State<Shared>,
     write: Write,
@@ -46,8 +50,8 @@ pub async fn test(
 }
 
 /// Delete a sink.
-#[utoipa::path(delete, path = "/v1/sinks/{name}", tag = "sinks",
-    params(WriteParams, Whose, ("name" = String, Path)), responses((status = 204, description = "Deleted")))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/sinks/{name}", tag = "sinks",
+    params(WriteParams, Whose, ("name" = String, Path)), responses((status = 204, description = "Deleted"))))]
 pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
@@ -60,15 +64,16 @@ pub async fn delete(
 }
 
 /// What is not well now, and what is muted.
-#[utoipa::path(get, path = "/v1/alarms", tag = "sinks", params(ReadParams, Whose), responses((status = 200, body = Alarms)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/alarms", tag = "sinks", params(ReadParams, Whose),
+    responses((status = 200, body = Alarms))))]
 pub async fn alarms(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<Alarms>> {
     let tenant = shared.scope(&read.caller, &params)?;
     Ok(Json(shared.backend.alarms(&read, tenant.as_ref()).await?))
 }
 
 /// Keep alarms from beginning for a while, or end that.
-#[utoipa::path(post, path = "/v1/alarms/mute", tag = "sinks", request_body = MuteAlarms,
-    params(WriteParams, Whose), responses((status = 204, description = "Done")))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/alarms/mute", tag = "sinks", request_body = MuteAlarms,
+    params(WriteParams, Whose), responses((status = 204, description = "Done"))))]
 pub async fn mute(
     State(shared): State<Shared>,
     write: Write,

@@ -26,21 +26,27 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::io::InspectWriter;
+#[cfg(test)]
 use utoipa::IntoParams;
 
 use super::{Names, Shared, StreamPlace};
 use crate::backend::{Backend, Caller, Duplex, EventView, LogQuery, Read, Result, Rights};
-use crate::extract::{At, Input, Params, ReadParams};
+#[cfg(test)]
+use crate::extract::ReadParams;
+use crate::extract::{At, Input, Params};
 use crate::failure::Failure;
 use crate::limits::LOGS_TOGETHER_MAX;
 use crate::limits::{FORWARD_DRAIN, FORWARD_LOOK};
 use crate::redact::{self, Redaction};
 use crate::rights;
-use crate::types::{CopyFiles, Event, Exec, LogLine, Moment, Problem};
+#[cfg(test)]
+use crate::types::Problem;
+use crate::types::{CopyFiles, Event, Exec, LogLine, Moment};
 
 /// The protocol that `exec` and the like switch to.
 pub const UPGRADE_PROTOCOL: &str = "smartnode-stream";
 
+#[cfg(test)]
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Header)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
@@ -51,7 +57,7 @@ struct UpgradeParams {
 }
 
 /// Events, as server-sent events: those that are kept after the cursor, then new ones.
-#[utoipa::path(get, path = "/v1/events", tag = "events",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/events", tag = "events",
     params(("since" = Option<String>, Query, description = "A cursor: only what came after it"),
         ("recent" = Option<u32>, Query,
             description = "Without a cursor: begin this many entries before the end of the cluster's audit and of this node's events"),
@@ -60,7 +66,7 @@ struct UpgradeParams {
         ("Last-Event-ID" = Option<String>, Header, description = "The same as `since`, as browsers send it")),
     responses(
         (status = 200, description = "Each has an `Event` as data", body = Event, content_type = "text/event-stream"),
-        (status = 410, description = "The cursor is too old", body = Problem)))]
+        (status = 410, description = "The cursor is too old", body = Problem))))]
 pub async fn events(
     State(shared): State<Shared>,
     read: Read,
@@ -133,7 +139,7 @@ fn with_name(backend: &dyn Backend, mut event: Event) -> Event {
 }
 
 /// A machine's log: one `LogLine` in JSON per line; a `Problem` as last line when the owner is lost.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/logs", tag = "machines",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/logs", tag = "machines",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
         ("tail" = Option<u64>, Query, description = "The last this many lines; all without it"),
         ("since" = Option<String>, Query,
@@ -141,7 +147,7 @@ fn with_name(backend: &dyn Backend, mut event: Event) -> Event {
         ("until" = Option<String>, Query, description = "No lines from this moment on, written like `since`"),
         ("follow" = Option<bool>, Query,
             description = "Go on with new lines, also after restarts and moves, until the machine is to be down")),
-    responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson")))]
+    responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson"))))]
 pub async fn logs(State(shared): State<Shared>, read: Read, params: Params, At(path): At<Names>) -> Result<Response> {
     let (tenant, name) = shared.names(&read.caller, "machine", &path)?;
     let place = shared.place(&read.caller)?;
@@ -150,13 +156,13 @@ pub async fn logs(State(shared): State<Shared>, read: Read, params: Params, At(p
 }
 
 /// The logs of the present machines of a service, mixed as their lines come.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}/logs", tag = "services",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}/logs", tag = "services",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
         ("tail" = Option<u64>, Query, description = "The last this many lines of each machine; all without it"),
         ("since" = Option<String>, Query, description = "No lines from before, as for a machine"),
         ("until" = Option<String>, Query, description = "No lines from this moment on"),
         ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
-    responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson")))]
+    responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson"))))]
 pub async fn service_logs(
     State(shared): State<Shared>,
     read: Read,
@@ -354,9 +360,10 @@ async fn gone(client: OwnedFd, taken: &AtomicBool) {
 /// end when empty; 1 output, empty as a sign of life; 2 error output; 3 exit code, four bytes; 4 why it could not run; 5 the size of
 /// the client's terminal, lines and characters of a line in two bytes each; 6 the client leaves a program with a terminal running),
 /// four bytes of length (big endian), the payload (at most 64 KiB).
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/exec", tag = "machines", request_body = Exec,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/exec", tag = "machines",
+    request_body = Exec,
     params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 101, description = "Frames follow")))]
+    responses((status = 101, description = "Frames follow"))))]
 pub async fn exec(
     State(shared): State<Shared>,
     read: Read,
@@ -373,9 +380,9 @@ pub async fn exec(
 
 /// Attach to the machine's own program: its output from now on, and its input, if that is open. Upgrades to
 /// `smartnode-stream` with the frames of `exec`. The first one is of kind 7 if the program has a terminal.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/console", tag = "machines",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/console", tag = "machines",
     params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 101, description = "Frames follow")))]
+    responses((status = 101, description = "Frames follow"))))]
 pub async fn console(
     State(shared): State<Shared>,
     read: Read,
@@ -391,9 +398,10 @@ pub async fn console(
 
 /// Copy files out of a machine or into it, whatever programs it has, also while it is down. Upgrades to `smartnode-stream` with the
 /// frames of `exec`: a tar archive is their output or input, and an exit code other than 0 comes with the reason as error output.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/copy", tag = "machines", request_body = CopyFiles,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/copy", tag = "machines",
+    request_body = CopyFiles,
     params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 101, description = "Frames follow")))]
+    responses((status = 101, description = "Frames follow"))))]
 pub async fn copy(
     State(shared): State<Shared>,
     read: Read,
@@ -409,10 +417,10 @@ pub async fn copy(
 }
 
 /// Connect to a TCP port of a machine. Upgrades to `smartnode-stream`, which carries the bytes of the connection.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/forward", tag = "machines",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/forward", tag = "machines",
     params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path),
         ("port" = u16, Query, description = "The port")),
-    responses((status = 101, description = "Bytes follow")))]
+    responses((status = 101, description = "Bytes follow"))))]
 pub async fn forward(
     State(shared): State<Shared>,
     read: Read,

@@ -7,7 +7,9 @@ use fabric::model::TenantRecord;
 
 use super::Shared;
 use crate::backend::{Query, Read, Result, WallChange, Write};
-use crate::extract::{At, Input, ListParams, ReadParams, WriteParams, not_understood};
+use crate::extract::{At, Input, not_understood};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::respond::Tagged;
 use crate::rights;
 use crate::types::{Answer, CreateTenant, List, Tenant, UpdateTenant, parse_name};
@@ -17,8 +19,8 @@ fn shown(shared: &Shared, record: TenantRecord) -> Tenant {
 }
 
 /// Tenants by name, as far as the caller has rights in them.
-#[utoipa::path(get, path = "/v1/tenants", tag = "tenants", params(ListParams, ReadParams),
-    responses((status = 200, body = List<Tenant>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants", tag = "tenants", params(ListParams, ReadParams),
+    responses((status = 200, body = List<Tenant>))))]
 pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Tenant>>> {
     rights::some_tenant(&read.caller)?;
     let page = shared.backend.list_tenants(&read, &query).await?;
@@ -28,8 +30,9 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Res
 }
 
 /// One tenant.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}", tag = "tenants", params(ReadParams, ("tenant" = String, Path)),
-    responses((status = 200, body = Answer<Tenant>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}", tag = "tenants", params(ReadParams,
+    ("tenant" = String, Path)),
+    responses((status = 200, body = Answer<Tenant>))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
@@ -43,8 +46,9 @@ pub async fn inspect(
 }
 
 /// Make a tenant.
-#[utoipa::path(post, path = "/v1/tenants", tag = "tenants", request_body = CreateTenant, params(WriteParams),
-    responses((status = 201, body = Tenant)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants", tag = "tenants", request_body = CreateTenant,
+    params(WriteParams),
+    responses((status = 201, body = Tenant))))]
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
@@ -71,8 +75,8 @@ pub async fn create(
 }
 
 /// Give a tenant other limits, ports or reach. What it has beyond them goes on.
-#[utoipa::path(patch, path = "/v1/tenants/{tenant}", tag = "tenants", request_body = UpdateTenant,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = Tenant)))]
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}", tag = "tenants", request_body = UpdateTenant,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = Tenant))))]
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,
@@ -89,8 +93,9 @@ pub async fn update(
 }
 
 /// Delete an empty tenant.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}", tag = "tenants", params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 204, description = "Deleted")))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}", tag = "tenants", params(WriteParams,
+    ("tenant" = String, Path)),
+    responses((status = 204, description = "Deleted"))))]
 pub async fn delete(State(shared): State<Shared>, write: Write, At(tenant): At<String>) -> Result<StatusCode> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
     shared.backend.delete_tenant(&write, &tenant).await?;

@@ -17,7 +17,9 @@ use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 use super::streams::{UPGRADE_PROTOCOL, serve_upgraded};
 use super::{Names, Shared, StreamPlace};
 use crate::backend::{Duplex, Read, Result};
-use crate::extract::{At, Params, ReadParams};
+#[cfg(test)]
+use crate::extract::ReadParams;
+use crate::extract::{At, Params};
 use crate::failure::Failure;
 use crate::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
 use crate::redact::{self, Redaction};
@@ -98,12 +100,12 @@ fn switch(
 
 /// Run a program with a terminal in a machine, over a websocket with the protocol `smartnode-stream`. Each binary message is one
 /// frame of `POST .../exec`.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/exec", tag = "machines",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/exec", tag = "machines",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
         ("program" = Option<String>, Query, description = "The program; `/bin/sh` without it"),
         ("rows" = Option<u16>, Query, description = "Lines of the terminal"),
         ("columns" = Option<u16>, Query, description = "Characters of a line")),
-    responses((status = 101, description = "Messages follow")))]
+    responses((status = 101, description = "Messages follow"))))]
 pub async fn exec_by_websocket(
     State(shared): State<Shared>,
     read: Read,
@@ -126,9 +128,9 @@ pub async fn exec_by_websocket(
 }
 
 /// Attach to the machine's own program, over a websocket like that of `GET .../exec`.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/console", tag = "machines",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/console", tag = "machines",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 101, description = "Messages follow")))]
+    responses((status = 101, description = "Messages follow"))))]
 pub async fn console_by_websocket(
     State(shared): State<Shared>,
     read: Read,

@@ -5,9 +5,13 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::parse_month;
 
-use super::{Shared, Whose};
+use super::Shared;
+#[cfg(test)]
+use super::Whose;
 use crate::backend::{Read, Result, Write};
-use crate::extract::{At, Input, Params, ReadParams, WriteParams};
+use crate::extract::{At, Input, Params};
+#[cfg(test)]
+use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::rights;
 use crate::types::{Prices, SetBudget, UsageReport};
@@ -19,18 +23,20 @@ fn month(params: &Params) -> Result<Option<u32>> {
 }
 
 /// What tenants have used in a month, and what it costs.
-#[utoipa::path(get, path = "/v1/usage", tag = "usage",
-    params(ReadParams, Whose, ("month" = Option<String>, Query, description = "Such as `2026-12`; the present one without it")),
-    responses((status = 200, body = UsageReport)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/usage", tag = "usage",
+    params(ReadParams, Whose, ("month" = Option<String>, Query,
+    description = "Such as `2026-12`; the present one without it")),
+    responses((status = 200, body = UsageReport))))]
 pub async fn report(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<UsageReport>> {
     let tenant = shared.scope(&read.caller, &params)?;
     Ok(Json(shared.backend.usage(&read, tenant.as_ref(), month(&params)?).await?))
 }
 
 /// Set the prices from a month on. Operators only.
-#[utoipa::path(put, path = "/v1/prices", tag = "usage", request_body = Prices,
-    params(WriteParams, ("month" = Option<String>, Query, description = "Such as `2026-12`; the present one without it")),
-    responses((status = 200, body = Prices)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/prices", tag = "usage", request_body = Prices,
+    params(WriteParams, ("month" = Option<String>, Query,
+    description = "Such as `2026-12`; the present one without it")),
+    responses((status = 200, body = Prices))))]
 pub async fn set_prices(
     State(shared): State<Shared>,
     write: Write,
@@ -43,8 +49,8 @@ pub async fn set_prices(
 }
 
 /// Give a tenant a budget. It cannot change one that was given from above.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/budget", tag = "usage", request_body = SetBudget,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = SetBudget)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/budget", tag = "usage", request_body = SetBudget,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = SetBudget))))]
 pub async fn set_budget(
     State(shared): State<Shared>,
     write: Write,
@@ -56,8 +62,8 @@ pub async fn set_budget(
 }
 
 /// Delete a tenant's budget.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/budget", tag = "usage",
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 204, description = "Deleted")))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/budget", tag = "usage",
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 204, description = "Deleted"))))]
 pub async fn delete_budget(State(shared): State<Shared>, write: Write, At(tenant): At<String>) -> Result<StatusCode> {
     shared.backend.set_budget(&write, &shared.tenant(&write.caller, &tenant)?, None).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -11,21 +11,25 @@ use fabric::model::check_volume;
 
 use super::{Names, Shared, images};
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input, ListParams, Params, ReadParams, WriteParams};
+use crate::extract::{At, Input, Params};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::respond::{Accepted, Tagged};
 use crate::rights;
+#[cfg(test)]
+use crate::types::Operation;
 use crate::types::{
-    Answer, BackUpVolume, CreateVolume, List, Operation, RestoreVolume, ScheduleBackups, UpdateVolume, Volume,
-    VolumeChange, parse_name,
+    Answer, BackUpVolume, CreateVolume, List, RestoreVolume, ScheduleBackups, UpdateVolume, Volume, VolumeChange,
+    parse_name,
 };
 
 /// Bytes of a request with the content of a volume.
 const CONTENT_BYTES_MAX: u64 = 16 << 40;
 
 /// A tenant's volumes and snapshots by name, with the age of their copies.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/volumes", tag = "volumes",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Volume>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/volumes", tag = "volumes",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Volume>))))]
 pub async fn list(
     State(shared): State<Shared>,
     read: Read,
@@ -38,9 +42,9 @@ pub async fn list(
 }
 
 /// Make a volume, a snapshot or a clone. Only operators make volumes of hosts' directories and of NFS exports.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/volumes", tag = "volumes", request_body = CreateVolume,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes", tag = "volumes", request_body = CreateVolume,
     params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = Volume)))]
+    responses((status = 201, body = Volume))))]
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
@@ -57,9 +61,9 @@ pub async fn create(
 }
 
 /// One volume, with its copies.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Answer<Volume>)))]
+    responses((status = 200, body = Answer<Volume>))))]
 pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Names>) -> Result<Tagged<Answer<Volume>>> {
     let (tenant, name) = shared.names(&read.caller, "volume", &path)?;
     let one = shared.backend.volume(&read, &tenant, &name).await?;
@@ -67,9 +71,10 @@ pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Name
 }
 
 /// Let a volume grow, or have other copies.
-#[utoipa::path(patch, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes", request_body = UpdateVolume,
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
+    request_body = UpdateVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Volume)))]
+    responses((status = 200, body = Volume))))]
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,
@@ -82,9 +87,10 @@ pub async fn update(
 }
 
 /// Give a volume the content of one of its snapshots, in place of its own.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/restore", tag = "volumes", request_body = RestoreVolume,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/restore", tag = "volumes",
+    request_body = RestoreVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Volume)))]
+    responses((status = 200, body = Volume))))]
 pub async fn restore(
     State(shared): State<Shared>,
     write: Write,
@@ -98,9 +104,9 @@ pub async fn restore(
 }
 
 /// Delete a volume or snapshot that no machine uses, with all copies.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 204, description = "Deleted")))]
+    responses((status = 204, description = "Deleted"))))]
 pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
     let (tenant, name) = shared.names(&write.caller, "volume", &path)?;
     shared.backend.change_volume(&write, &tenant, &name, VolumeChange::Delete).await?;
@@ -108,9 +114,10 @@ pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Nam
 }
 
 /// Back a volume up now. Operators only. The node that has the volume does it, and keeps nothing of what it is sent for that.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/backup", tag = "volumes", request_body = BackUpVolume,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/backup", tag = "volumes",
+    request_body = BackUpVolume,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = Operation)))]
+    responses((status = 202, body = Operation))))]
 pub async fn back_up(
     State(shared): State<Shared>,
     write: Write,
@@ -123,10 +130,10 @@ pub async fn back_up(
 }
 
 /// Have a volume backed up again and again, or no more. Operators only.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/schedule", tag = "volumes",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/schedule", tag = "volumes",
     request_body = ScheduleBackups,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Volume)))]
+    responses((status = 200, body = Volume))))]
 pub async fn schedule(
     State(shared): State<Shared>,
     write: Write,
@@ -140,13 +147,13 @@ pub async fn schedule(
 }
 
 /// Make a volume of a content that comes out of a backup, on the node that is asked. Operators only.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/content", tag = "volumes",
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/content", tag = "volumes",
     request_body(content = String, content_type = "application/octet-stream",
         description = "What a volume's home sends to a copy; see the command `smartnode volume restore`"),
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path),
         ("size_bytes" = u64, Query, description = "Bytes of its file system"),
         ("copies" = Option<u32>, Query, description = "Copies on other nodes")),
-    responses((status = 201, body = Volume)))]
+    responses((status = 201, body = Volume))))]
 pub async fn import(
     State(shared): State<Shared>,
     write: Write,

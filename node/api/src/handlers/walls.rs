@@ -11,7 +11,9 @@ use futures_util::StreamExt;
 
 use super::{Names, Shared, StreamPlace};
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input, ListParams, ReadParams, WriteParams};
+use crate::extract::{At, Input};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::rights;
 use crate::types::{DedicateNode, List, OwnedDomain, parse_name};
@@ -24,8 +26,8 @@ fn host(text: &str) -> Result<String> {
 }
 
 /// The domains that a tenant owns, by name.
-#[utoipa::path(get, path = "/v1/tenants/{tenant}/owned-domains", tag = "domains",
-    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<OwnedDomain>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/owned-domains", tag = "domains",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<OwnedDomain>))))]
 pub async fn owned(
     State(shared): State<Shared>,
     read: Read,
@@ -37,16 +39,18 @@ pub async fn owned(
 }
 
 /// Make a domain the tenant's. Operators give it; others are told `unproven` with the record or page that would prove it.
-#[utoipa::path(put, path = "/v1/tenants/{tenant}/owned-domains/{domain}", tag = "domains",
-    params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200, body = OwnedDomain)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/owned-domains/{domain}", tag = "domains",
+    params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200,
+    body = OwnedDomain))))]
 pub async fn own(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Json<OwnedDomain>> {
     let tenant = shared.tenant(&write.caller, &path.0)?;
     Ok(Json(shared.backend.own_domain(&write, &tenant, &host(&path.1)?).await?))
 }
 
 /// Give a domain up. Machines that use it go on.
-#[utoipa::path(delete, path = "/v1/tenants/{tenant}/owned-domains/{domain}", tag = "domains",
-    params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 204, description = "Released")))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/owned-domains/{domain}", tag = "domains",
+    params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 204,
+    description = "Released"))))]
 pub async fn release(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
     let tenant = shared.tenant(&write.caller, &path.0)?;
     shared.backend.release_domain(&write, &tenant, &host(&path.1)?).await?;
@@ -54,8 +58,8 @@ pub async fn release(State(shared): State<Shared>, write: Write, At(path): At<Na
 }
 
 /// Give a node to one tenant, or back to all. Machines stay where they are until they are moved.
-#[utoipa::path(put, path = "/v1/nodes/{node}/tenant", tag = "nodes", request_body = DedicateNode,
-    params(WriteParams, ("node" = String, Path)), responses((status = 200, body = DedicateNode)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/nodes/{node}/tenant", tag = "nodes", request_body = DedicateNode,
+    params(WriteParams, ("node" = String, Path)), responses((status = 200, body = DedicateNode))))]
 pub async fn dedicate(
     State(shared): State<Shared>,
     write: Write,
@@ -69,8 +73,8 @@ pub async fn dedicate(
 }
 
 /// The audit, oldest first, as far back as this node has it. Each line has the hash of the one before.
-#[utoipa::path(get, path = "/v1/audit", tag = "events",
-    responses((status = 200, description = "`application/x-ndjson`, which `smartnode audit verify` checks")))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/audit", tag = "events",
+    responses((status = 200, description = "`application/x-ndjson`, which `smartnode audit verify` checks"))))]
 pub async fn audit(State(shared): State<Shared>, read: Read) -> Result<Response> {
     rights::operator(&read.caller)?;
     let StreamPlace { permit, ended } = shared.place(&read.caller)?;

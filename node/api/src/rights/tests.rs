@@ -16,7 +16,7 @@ use crate::gate::OPEN;
 /// Method and path of every operation that needs a token, as the API's description has them.
 fn described() -> BTreeSet<String> {
     let mut all = BTreeSet::new();
-    for (path, methods) in crate::openapi()["paths"].as_object().unwrap() {
+    for (path, methods) in crate::description::openapi()["paths"].as_object().unwrap() {
         for method in methods.as_object().unwrap().keys().filter(|_| !OPEN.contains(&path.as_str())) {
             all.insert(format!("{} {path}", method.to_uppercase()));
         }

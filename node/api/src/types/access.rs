@@ -6,14 +6,14 @@ use std::net::IpAddr;
 use fabric::limits::{API_TOKEN_ITEMS_MAX, API_TOKEN_TTL_MAX};
 use fabric::model::{self, Subnet, SubnetError};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::parse_name;
 use crate::backend::NewApiToken;
 use crate::failure::Failure;
 
 /// What a member or a token may do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum AccessRole {
     /// Sees what the tenant has.
@@ -57,7 +57,8 @@ impl From<AccessRole> for model::AccessRole {
 }
 
 /// A member of a tenant.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct TenantMember {
     /// Unique among the tenant's members.
     pub name: String,
@@ -70,7 +71,8 @@ pub struct TenantMember {
 }
 
 /// A member to be added, or to get another role.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutMember {
     /// What the member's tokens may do: not `operator` or `auditor`.
@@ -78,7 +80,8 @@ pub struct PutMember {
 }
 
 /// A token of the admin API to be made. It has either a role or a member.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateApiToken {
     /// The tenant that it gives access to, with those below; absent for `operator` and `auditor`.
@@ -150,7 +153,8 @@ impl CreateApiToken {
 }
 
 /// A token of the admin API, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ApiToken {
     /// Its id.
     pub id: String,
@@ -180,7 +184,8 @@ pub struct ApiToken {
 }
 
 /// A new token: the only time its secret is seen.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NewApiTokenAnswer {
     /// The token.
     pub token: String,
@@ -203,7 +208,8 @@ impl fmt::Debug for NewApiTokenAnswer {
 }
 
 /// The caller of a request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct WhoAmI {
     /// As the audit names it.
     pub subject: String,
@@ -219,7 +225,8 @@ pub struct WhoAmI {
 }
 
 /// Whether a caller may do something.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Verdict {
     /// It may.
     pub allowed: bool,

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::{Attachment, SetSecret};
 
@@ -11,7 +10,8 @@ use super::{Attachment, SetSecret};
 pub const APP_VARIABLE: &str = "APP_VAR_";
 
 /// The code of an app.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppCode {
     /// Name of the module whose default export answers requests.
@@ -24,7 +24,8 @@ pub struct AppCode {
 }
 
 /// Limits of an app and its requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct AppLimits {
     /// CPU time of a request until its answer begins.
@@ -46,7 +47,8 @@ impl Default for AppLimits {
 }
 
 /// Least and most instances of an app.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppInstances {
     /// The least number; 0 needs a domain.
@@ -56,7 +58,8 @@ pub struct AppInstances {
 }
 
 /// Another engine than the node's.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppEngine {
     /// `workerd`, `deno` or `bun`.
@@ -66,7 +69,8 @@ pub struct AppEngine {
 }
 
 /// How an app runs. An app that exists keeps what is absent, except for its limits and its engine.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct AppSettings {
     /// Variables, which it finds in `env`.
@@ -93,7 +97,8 @@ pub struct AppSettings {
 }
 
 /// A new version of an app.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutApp {
     /// Its code.
@@ -107,7 +112,8 @@ pub struct PutApp {
 }
 
 /// A return to an earlier version of an app.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RollBackApp {
     /// The version; absent stands for the one before the present one.
@@ -116,7 +122,8 @@ pub struct RollBackApp {
 }
 
 /// The part of an app's requests that a version gets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppPart {
     /// The version.
@@ -126,7 +133,8 @@ pub struct AppPart {
 }
 
 /// How an app's requests are divided.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppTraffic {
     /// The versions that run, with 100 percent together. All others end.
@@ -134,7 +142,8 @@ pub struct AppTraffic {
 }
 
 /// All schedules of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppSchedules {
     /// Each as for cron, in UTC.
@@ -159,7 +168,8 @@ pub enum AppChange {
 }
 
 /// A machine of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct AppInstance {
     /// Its name.
     pub name: String,
@@ -174,7 +184,8 @@ pub struct AppInstance {
 }
 
 /// A version of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct AppVersion {
     /// Counted from 1.
     pub number: u32,
@@ -183,7 +194,8 @@ pub struct AppVersion {
 }
 
 /// A version that runs beside the app's own.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct AppPreview {
     /// Its number.
     pub version: u32,
@@ -197,7 +209,8 @@ pub struct AppPreview {
 }
 
 /// An app.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct App {
     /// Its name.
     pub name: String,

@@ -2,14 +2,14 @@
 
 use fabric::model::Name;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::{MachineMove, Problem, RaftRole, Role, VolumeMove};
 use crate::backend::views::{self, OperationView, StatusView};
 use crate::failure::Failure;
 
 /// Which program this is.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Version {
     /// Its version.
     pub version: String,
@@ -27,7 +27,8 @@ impl Version {
 }
 
 /// A voter.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Voter {
     /// Its name.
     pub name: String,
@@ -36,7 +37,8 @@ pub struct Voter {
 }
 
 /// How many of something, by liveness.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NodeCounts {
     /// They answer.
     pub alive: u32,
@@ -47,7 +49,8 @@ pub struct NodeCounts {
 }
 
 /// How many machines.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct MachineCounts {
     /// In the ledger.
     pub total: u32,
@@ -59,7 +62,8 @@ pub struct MachineCounts {
 }
 
 /// What a trouble is about.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum TroubleKind {
     /// A machine.
@@ -109,7 +113,8 @@ impl TroubleKind {
 }
 
 /// Something that is not as it should be.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Trouble {
     /// What it is about.
     pub kind: TroubleKind,
@@ -142,7 +147,8 @@ pub struct Troubles {
 }
 
 /// When the cluster is to balance its nodes itself.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BalanceNodes {
     /// Once they have been uneven for so long, milliseconds; absent: never.
@@ -151,7 +157,8 @@ pub struct BalanceNodes {
 }
 
 /// The cluster balances its nodes itself.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Balancing {
     /// Once they have been uneven for so long, milliseconds.
     pub after_ms: u64,
@@ -161,7 +168,8 @@ pub struct Balancing {
 }
 
 /// The node that was asked, and the cluster as it sees it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Status {
     /// What the loss of nodes would do, and what to do about it.
     pub summary: String,
@@ -293,7 +301,8 @@ fn for_earlier_clients(all: &[Trouble]) -> Vec<Trouble> {
 }
 
 /// Where long work is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum OperationState {
     /// Under way.
@@ -307,7 +316,8 @@ pub enum OperationState {
 }
 
 /// Long work that a client may follow.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Operation {
     /// Its id.
     pub id: String,
@@ -412,7 +422,8 @@ impl Operation {
 }
 
 /// The daemon is to stop.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct StopNode {
     /// Announced absence: leases are extended and takeovers held back for this long.
@@ -431,7 +442,8 @@ impl Default for StopNode {
 }
 
 /// This node is to leave the cluster for good.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LeaveCluster {
     /// Delete its data, too.

@@ -2,10 +2,10 @@
 
 use fabric::model;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// What becomes of a machine when its node dies.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum OnLoss {
     /// It starts on another node, with a new disk.
@@ -41,7 +41,8 @@ impl From<model::OnLoss> for OnLoss {
 }
 
 /// The disk that a machine has left on a dead node: it goes on with a new one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct LeftDisk {
     /// Name of that node; its short id when it had left the cluster by then.
     pub node: String,
@@ -56,7 +57,8 @@ impl From<model::LeftDisk> for LeftDisk {
 }
 
 /// A disk that a node keeps aside: its machine went on without it, or is deleted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Disk {
     /// Names it in requests.
     pub id: String,
@@ -92,7 +94,8 @@ impl Disk {
 }
 
 /// A disk to be given back to its machine.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RestoreDisk {
     /// Name of another machine of the tenant that is to have it; absent means its own.

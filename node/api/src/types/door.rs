@@ -1,10 +1,10 @@
 //! Domains, and certificates for them.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// A domain that leads to machines.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Domain {
     /// Its name, without a path.
     pub domain: String,
@@ -22,7 +22,8 @@ pub struct Domain {
 }
 
 /// A machine that a domain leads to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct DomainMachine {
     /// What paths begin with that lead to it; empty for all that lead nowhere else.
     pub path: String,
@@ -39,7 +40,8 @@ pub struct DomainMachine {
 }
 
 /// The certificate of a domain, without its key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Certificate {
     /// The domain, or `*.` and the domain above it.
     pub domain: String,
@@ -56,7 +58,8 @@ pub struct Certificate {
 }
 
 /// A certificate to be given to front doors.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct GiveCertificate {
     /// It, and behind it those that it follows from, in PEM.

@@ -1,10 +1,10 @@
 //! What machines have used over time.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// What machines have used: an average for each step, the oldest first, or null where no node knows it.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct History {
     /// When the first step began, Unix milliseconds.
     pub from_ms: u64,

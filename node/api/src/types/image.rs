@@ -6,14 +6,14 @@ use std::fmt;
 use fabric::limits::IMAGE_PATHS_MAX;
 use fabric::model;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::parse_name;
 use crate::backend::ImageView;
 use crate::failure::Failure;
 
 /// An image to be packed from files of the node's host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateImage {
     /// Its name, unique within the tenant.
@@ -41,7 +41,8 @@ impl CreateImage {
 }
 
 /// What a registry is shown for one request: user and password, an identity token, or nothing. No node keeps it.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RegistryLogin {
     /// User name.
@@ -70,7 +71,8 @@ impl fmt::Debug for RegistryLogin {
 }
 
 /// An image to be pulled from its registry.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PullImage {
     /// Its name there, as `nginx:1.27` or `ghcr.io/owner/app:2`; absent for the one by which it was pulled before.
@@ -85,7 +87,8 @@ pub struct PullImage {
 }
 
 /// A question to an image's registry.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CheckImage {
     /// What the registry is shown.
@@ -94,7 +97,8 @@ pub struct CheckImage {
 }
 
 /// An image to be copied to nodes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PrefetchImage {
     /// Names or ids of the nodes; none means all that run machines.
@@ -103,7 +107,8 @@ pub struct PrefetchImage {
 }
 
 /// An image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Image {
     /// Its tenant.
     pub tenant: String,
@@ -151,7 +156,8 @@ impl From<model::ImageRecord> for Image {
 }
 
 /// What an image says about the program in it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ImageConfig {
     /// The processor that it is for: `linux/amd64`.
     pub platform: String,
@@ -178,7 +184,8 @@ pub struct ImageConfig {
 }
 
 /// A layer of the image that another one was made of.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct SourceLayer {
     /// Its digest there.
     pub digest: String,
@@ -187,7 +194,8 @@ pub struct SourceLayer {
 }
 
 /// The image that one was made of, by the digests that it has elsewhere.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ImageOrigin {
     /// Of what its name stood for: an index, if there was one for several platforms.
     pub named: String,
@@ -202,7 +210,8 @@ pub struct ImageOrigin {
 }
 
 /// An image with all that is told of it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct InspectedImage {
     /// It.
     #[serde(flatten)]

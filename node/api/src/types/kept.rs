@@ -1,10 +1,10 @@
 //! Contents of volumes that nodes keep aside for a while, and requests about them.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// A content of a volume that a node keeps aside.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct KeptVolume {
     /// Names it in requests.
     pub id: String,
@@ -43,7 +43,8 @@ impl KeptVolume {
 }
 
 /// A kept content to be given back.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RestoreKeptVolume {
     /// Name of a volume to be made of it; absent means the volume whose it was, and that one's present content is kept instead.
@@ -52,7 +53,8 @@ pub struct RestoreKeptVolume {
 }
 
 /// The volumes of a former node are to be kept by this one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AdoptVolumes {
     /// The former node's data directory, on the host of the node that is asked.
@@ -60,14 +62,16 @@ pub struct AdoptVolumes {
 }
 
 /// How many came.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct AdoptedVolumes {
     /// Contents that are kept from now on.
     pub volumes: u32,
 }
 
 /// A volume that no machine uses is to be carried to another node.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MoveVolume {
     /// Name or id of the destination; absent means the best node.

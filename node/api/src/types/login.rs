@@ -1,12 +1,12 @@
 //! Logins through a provider of OpenID Connect, and domains behind a login.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::access::AccessRole;
 
 /// The role that the people of a group have.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
     /// A group as the provider names it, or `email:` and a verified address.
@@ -19,7 +19,8 @@ pub struct Grant {
 }
 
 /// The provider of logins.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Sso {
     /// Its address, with `https://`.
@@ -40,14 +41,16 @@ pub struct Sso {
 }
 
 /// The ways to log in.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct LoginWays {
     /// There is a provider. Tokens work in any case.
     pub sso: bool,
 }
 
 /// The beginning of a login.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BeginLogin {
     /// The page of this port to which a browser comes back. Without it the person logs in on another device.
@@ -56,7 +59,8 @@ pub struct BeginLogin {
 }
 
 /// A login under way. No node remembers it.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct BegunLogin {
     /// Where the person logs in.
     pub url: String,
@@ -74,7 +78,8 @@ pub struct BegunLogin {
 }
 
 /// The end of a login.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct FinishLogin {
     /// As the beginning has told it.
@@ -91,7 +96,8 @@ pub struct FinishLogin {
 }
 
 /// The result of a login.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct LoggedIn {
     /// An API token for 12 hours; absent while the person has not finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -102,7 +108,8 @@ pub struct LoggedIn {
 }
 
 /// Who gets through the front doors to a domain.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum DoorLogin {
     /// Everybody.
@@ -112,7 +119,8 @@ pub enum DoorLogin {
 }
 
 /// A change of a domain at the front doors.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetDoorLogin {
     /// Who gets through.

@@ -1,10 +1,10 @@
 //! Logs that outlive their machines.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// How much of a tenant's logs is kept.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LogRetention {
     /// On each of two nodes; 0 keeps nothing.
@@ -14,7 +14,8 @@ pub struct LogRetention {
 }
 
 /// A line that was found.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct FoundLine {
     /// When it was printed.
     pub at_ms: u64,
@@ -27,7 +28,8 @@ pub struct FoundLine {
 }
 
 /// The newest lines that fit a search.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct FoundLines {
     /// Oldest first.
     pub lines: Vec<FoundLine>,

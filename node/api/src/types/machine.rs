@@ -6,11 +6,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use fabric::human;
-use fabric::limits::{COMMAND_ARGS_MAX, ENV_MAX, NAME_BYTES_MAX, PATH_BYTES_MAX};
 use fabric::model::{self, PortKind, check};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
-use utoipa::ToSchema;
 
 use super::{Attachment, Interface, LeftDisk, OnLoss, PastMove, parse_name, parse_rules, written};
 use crate::backend::views::{MachineView, NewMachine};
@@ -19,7 +16,8 @@ use crate::failure::Failure;
 pub use inside::*;
 
 /// When a machine that ended is started again.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Restart {
     /// Whatever it ended with.
@@ -32,7 +30,8 @@ pub enum Restart {
 }
 
 /// What a published port takes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Protocol {
     /// Connections.
@@ -51,7 +50,8 @@ impl Protocol {
 }
 
 /// A port of every node's host that leads to a port of the machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Publish {
     /// Address of the host; none means all.
@@ -91,7 +91,8 @@ impl fmt::Display for Publish {
 }
 
 /// The state that the tenant wants.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Desired {
     /// Up.
@@ -104,7 +105,8 @@ pub enum Desired {
 }
 
 /// What the owner observes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum MachineState {
     /// No owner yet.
@@ -128,7 +130,8 @@ pub enum MachineState {
 }
 
 /// What is asked of a machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MachineSpec {
     /// Name of an image of the tenant.
@@ -348,39 +351,11 @@ impl MachineSpec {
     pub fn with_image(image: impl Into<String>) -> Self {
         Self::with_options(image.into(), model::MachineOptions::default())
     }
-
-    /// The bounds of options for the OpenAPI document, where their types do not express them: the domain checks them.
-    pub(crate) fn option_bounds() -> Vec<(&'static str, Value)> {
-        let list = || json!({ "maxItems": 64 });
-        let paths = |most: usize| json!({ "maxProperties": most, "propertyNames": { "pattern": "^/" } });
-        vec![
-            ("MachineSpec.cap_add", list()),
-            ("MachineSpec.cap_drop", list()),
-            ("MachineSpec.cloud_init", json!({ "maxLength": 32 << 10 })),
-            ("MachineSpec.devices", list()),
-            ("MachineSpec.domains", list()),
-            ("MachineSpec.entrypoint", json!({ "maxItems": COMMAND_ARGS_MAX })),
-            ("MachineSpec.files", paths(64)),
-            ("MachineSpec.hostname", json!({ "maxLength": 64 })),
-            ("MachineSpec.hosts", list()),
-            ("MachineSpec.kv", json!({ "pattern": "^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$", "maxLength": NAME_BYTES_MAX })),
-            ("MachineSpec.secrets", paths(48)),
-            ("MachineSpec.shm_bytes", json!({ "minimum": 4_096, "maximum": 64_u64 << 40 })),
-            ("MachineSpec.ssh_keys", json!({ "maxItems": 32 })),
-            ("MachineSpec.stop_timeout_ms", json!({ "maximum": 600_000 })),
-            ("MachineSpec.sysctls", json!({ "maxProperties": 64 })),
-            ("MachineSpec.tmpfs", list()),
-            ("MachineSpec.ulimits", list()),
-            ("MachineSpec.unset_env", json!({ "maxItems": ENV_MAX })),
-            ("MachineSpec.user", json!({ "maxLength": 255 })),
-            ("MachineSpec.volumes", list()),
-            ("MachineSpec.workdir", json!({ "pattern": "^(/|$)", "maxLength": PATH_BYTES_MAX })),
-        ]
-    }
 }
 
 /// A machine to be made.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateMachine {
     /// Its name: 1 to 63 of a-z, 0-9 and -, unique within the tenant.
@@ -455,7 +430,8 @@ fn check_caps(of: &model::Resources) -> Result<(), Failure> {
 }
 
 /// Which node owns a machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Placement {
     /// Name of the owner; its id while the name is unknown here.
     pub node: String,
@@ -475,7 +451,8 @@ pub struct Placement {
 }
 
 /// What the owner observes of a machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct MachineStatus {
     /// What it is doing.
     pub state: MachineState,
@@ -514,7 +491,8 @@ pub struct MachineStatus {
 }
 
 /// A machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Machine {
     /// Its id.
     pub id: String,

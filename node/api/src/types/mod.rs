@@ -66,12 +66,12 @@ pub use volume::*;
 pub use walls::*;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::backend::views::{One, Page};
 
 /// A part of a list.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct List<T> {
     /// The items, in the order of their names.
     pub items: Vec<T>,
@@ -102,7 +102,8 @@ impl<T> List<T> {
 }
 
 /// One thing, and how old the answer may be.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Answer<T> {
     /// It.
     #[serde(flatten)]

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use fabric::model;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::failure::Failure;
 
@@ -12,7 +11,8 @@ use crate::failure::Failure;
 pub const MAX_OUTAGE_MS: u64 = 3_600_000;
 
 /// A move to be begun.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MoveMachine {
     /// Name or id of the destination; absent means the best node.
@@ -40,7 +40,8 @@ impl MoveMachine {
 }
 
 /// One thing that was looked at before a move.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct MoveCheck {
     /// Which: `pinned`, `node`, `version`, `disk`, `room`, `image`, `path`, `volumes`.
     pub name: String,
@@ -51,7 +52,8 @@ pub struct MoveCheck {
 }
 
 /// The move of one machine: planned, under way or made.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct MachineMove {
     /// Tenant of the machine.
     pub tenant: String,
@@ -80,7 +82,8 @@ pub struct MachineMove {
 }
 
 /// The move of a volume that no machine uses: planned or made.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct VolumeMove {
     /// Tenant of the volume.
     pub tenant: String,
@@ -97,7 +100,8 @@ pub struct VolumeMove {
 }
 
 /// A move that a machine has made.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct PastMove {
     /// Name of the node that it has left.
     pub from: String,

@@ -6,14 +6,14 @@ use std::net::IpAddr;
 use fabric::model::firewall::{self, RuleError};
 use fabric::model::{self, Name, Subnet, check};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::{NetworkReach, parse_name};
 use crate::backend::{HopView, MemberView, NetworkNodeView, NetworkView, NewNetwork, PathView, TraceView};
 use crate::failure::Failure;
 
 /// A place in a network that is asked for a machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Attachment {
     /// Name of a network of the machine's tenant.
@@ -41,7 +41,8 @@ impl From<model::Attachment> for Attachment {
 }
 
 /// A machine's interface in a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Interface {
     /// Name of the network.
     pub network: String,
@@ -52,7 +53,8 @@ pub struct Interface {
 }
 
 /// A service's own addresses in a network, which lead to its machines.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ServiceAddresses {
     /// Name of the network.
     pub network: String,
@@ -68,7 +70,8 @@ impl From<(Name, Vec<IpAddr>)> for ServiceAddresses {
 }
 
 /// Rules of a firewall. The first one that something meets decides, and what meets none passes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Firewall {
     /// Each as in `allow in tcp 80,443 from 10.0.0.0/24` or `deny out any to tag role=db`.
@@ -93,7 +96,8 @@ pub fn written(rules: &[firewall::FirewallRule]) -> Vec<String> {
 }
 
 /// A network to be made.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateNetwork {
     /// Its name, unique within the tenant.
@@ -148,7 +152,8 @@ impl CreateNetwork {
 }
 
 /// A machine in a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Member {
     /// Name of the machine.
     pub machine: String,
@@ -162,7 +167,8 @@ pub struct Member {
 }
 
 /// A network on one node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NetworkNode {
     /// Its name.
     pub node: String,
@@ -176,7 +182,8 @@ pub struct NetworkNode {
 }
 
 /// The way from one node to another.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NetworkPath {
     /// Name of the other one.
     pub to: String,
@@ -223,7 +230,8 @@ impl From<NetworkNodeView> for NetworkNode {
 }
 
 /// One step of a packet.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Hop {
     /// Where.
     pub at: String,
@@ -234,7 +242,8 @@ pub struct Hop {
 }
 
 /// Where a packet would go.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Trace {
     /// It gets there.
     pub reaches: bool,
@@ -250,7 +259,8 @@ impl From<TraceView> for Trace {
 }
 
 /// A network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Network {
     /// Its tenant.
     pub tenant: String,

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use fabric::model;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::backend::views::{self, NodeView};
 
 /// What a node was admitted as.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// May vote, stand by and hold the CA key.
@@ -22,7 +22,8 @@ pub enum Role {
 }
 
 /// Whether membership believes a node alive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Liveness {
     /// It answers.
@@ -36,7 +37,8 @@ pub enum Liveness {
 }
 
 /// A node's part in Raft.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum RaftRole {
     /// Leads.
@@ -50,7 +52,8 @@ pub enum RaftRole {
 }
 
 /// Cores, memory and disk.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Capacity {
     /// Thousandths of a core.
     pub cpu_millis: u32,
@@ -62,7 +65,8 @@ pub struct Capacity {
 
 /// How much the tasks of a host wait: its kernel's pressure stall information. Each field is the share of the last ten seconds in
 /// which some task could not go on, in percent.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Pressure {
     /// For want of CPU time. Tasks that the cap of their own machine holds back count, too.
     pub cpu_percent: u8,
@@ -73,7 +77,8 @@ pub struct Pressure {
 }
 
 /// What a node last told of itself by gossip.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NodeGossip {
     /// Version of its program.
     pub version: String,
@@ -105,7 +110,8 @@ pub struct NodeGossip {
 }
 
 /// A node behind NAT, and how it is reached.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct BehindNat {
     /// Its name.
     pub node: String,
@@ -118,7 +124,8 @@ pub struct BehindNat {
 }
 
 /// A node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Node {
     /// Its id.
     pub id: String,

@@ -2,12 +2,12 @@
 
 use fabric::rpc::Refusal;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::failure::{Class, Failure};
 
 /// An error (RFC 9457, `application/problem+json`).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Problem {
     /// `about:blank`: `code` tells problems apart.
     #[serde(rename = "type", default = "blank")]

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use utoipa::ToSchema;
 
 use super::{Operation, RegistryLogin};
 
 /// A file of a project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectFile {
     /// Its content.
@@ -23,7 +23,8 @@ pub struct ProjectFile {
 }
 
 /// A folder that services mount. Its volume begins with this content.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectFolder {
     /// The digests of uploaded chunks that are a tar archive of it, one after the other.
@@ -38,7 +39,8 @@ pub struct ProjectFolder {
 }
 
 /// A compose file with what it names.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ProjectSource {
     /// The project as `smartnode config -o json` prints it, or the text of a compose file. All its services count, whatever
@@ -59,7 +61,8 @@ pub struct ProjectSource {
 }
 
 /// When an image is pulled from its registry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum PullWhen {
     /// Every time.
@@ -71,7 +74,8 @@ pub enum PullWhen {
 }
 
 /// How a project is brought up.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct UpOptions {
     /// Only these services, and those that they wait for; absent stands for all.
@@ -92,7 +96,8 @@ pub struct UpOptions {
 }
 
 /// What a project is to be.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutProject {
     /// Its files.
@@ -109,7 +114,8 @@ pub struct PutProject {
 }
 
 /// A return to an earlier version of a project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RollBackProject {
     /// The version; absent stands for the last one before the present one that has worked.
@@ -120,7 +126,8 @@ pub struct RollBackProject {
 }
 
 /// The end of a project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct EndProject {
     /// Delete its volumes, too.
@@ -142,7 +149,8 @@ pub enum ProjectChange {
 }
 
 /// What an operation would do with one thing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum PlannedAction {
     /// It stays as it is.
@@ -158,7 +166,8 @@ pub enum PlannedAction {
 }
 
 /// One thing in a plan.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct PlannedChange {
     /// `image`, `network`, `secret`, `service` or `volume`.
     pub kind: String,
@@ -179,7 +188,8 @@ impl PlannedChange {
 }
 
 /// The volume of a folder, in a plan.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct PlannedFolder {
     /// Path of the folder.
     pub path: String,
@@ -197,7 +207,8 @@ pub struct PlannedFolder {
 }
 
 /// What an operation on a project or an app would do: the answer to a dry run.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct DeploymentPlan {
     /// The revision that it was made for. With this as `If-Match`, a request is refused if another one came in between.
@@ -215,7 +226,8 @@ pub struct DeploymentPlan {
 }
 
 /// A service of a project.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ProjectService {
     /// Its name in the cluster.
     pub name: String,
@@ -226,7 +238,8 @@ pub struct ProjectService {
 }
 
 /// A version of a project.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ProjectVersion {
     /// Counted from 1.
     pub number: u64,
@@ -239,7 +252,8 @@ pub struct ProjectVersion {
 }
 
 /// A project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Project {
     /// Its name.
     pub name: String,
@@ -258,7 +272,8 @@ pub struct Project {
 }
 
 /// Digests of chunks: the blake3 of each, in hexadecimal digits.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Chunks {
     /// The digests.

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// A VPN client to be made. Its private key stays with the caller.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateVpnClient {
     /// Its name, unique among the tenant's clients.
@@ -27,7 +27,8 @@ pub struct CreateVpnClient {
 }
 
 /// A node at which a VPN client comes in.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct VpnGateway {
     /// Its name.
     pub node: String,
@@ -38,7 +39,8 @@ pub struct VpnGateway {
 }
 
 /// A laptop or phone in a network, with all that its configuration needs beside its private key.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct VpnClient {
     /// Its name.
     pub name: String,
@@ -65,7 +67,8 @@ pub struct VpnClient {
 }
 
 /// A floating address to be made or changed.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutFloating {
     /// Name of its network.
@@ -78,7 +81,8 @@ pub struct PutFloating {
 }
 
 /// An address that leads to the first of some machines that runs.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Floating {
     /// Its name, by which machines find it.
     pub name: String,
@@ -89,7 +93,8 @@ pub struct Floating {
 }
 
 /// The networks with which one exchanges packets.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetRoutes {
     /// Each as `NETWORK`, or as `TENANT/NETWORK`: that one has to name this one, too.
@@ -97,7 +102,8 @@ pub struct SetRoutes {
 }
 
 /// A route of a network.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NetworkRoute {
     /// The other network, as `TENANT/NETWORK`.
     pub to: String,
@@ -106,7 +112,8 @@ pub struct NetworkRoute {
 }
 
 /// The ways into a network beside its machines' own.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct NetworkReach {
     /// The interface of hosts at which it is, if it is on a LAN.

@@ -1,12 +1,12 @@
 //! A lost majority, and backups.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::BackupPlace;
 
 /// The ledger is to go on with this node's copy, since a majority of its voters is gone for good.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RecoverLedger {
     /// Names or ids of the nodes that are gone for good. They are removed from the cluster.
@@ -14,7 +14,8 @@ pub struct RecoverLedger {
 }
 
 /// What the ledger goes on with.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Recovery {
     /// The cluster's epoch: the one that ends in a dry run, else the one that has begun.
     pub epoch: u64,
@@ -34,7 +35,8 @@ pub struct Recovery {
 }
 
 /// The cluster itself is to be backed up again and again, where volumes are, too: the ledger, and what apps keep in key-value stores.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BackUpCluster {
     /// Where to; absent ends it. The ledger keeps this encrypted. A directory is one that all voters have.
@@ -52,7 +54,8 @@ pub struct BackUpCluster {
 }
 
 /// A backup is to be made.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MakeBackup {
     /// With the content of all images.

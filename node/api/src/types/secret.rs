@@ -2,12 +2,12 @@
 
 use fabric::model::{GivenFile, SECRET_BYTES_MAX};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::failure::Failure;
 
 /// A secret, without its value.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Secret {
     /// Its name, unique among the tenant's secrets.
     pub name: String,
@@ -27,7 +27,8 @@ pub struct Secret {
 }
 
 /// A value for a secret.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetSecret {
     /// The value, at most 64 KiB.
@@ -66,7 +67,8 @@ impl SetSecret {
 }
 
 /// What became of a change of the key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct RotatedSecrets {
     /// Number of the key with which all secrets are encrypted now.
     pub key: u64,

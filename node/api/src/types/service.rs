@@ -9,7 +9,6 @@ use fabric::ids::NodeId;
 use fabric::model::{self, Name, Schedule, ScheduleError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Number, Value};
-use utoipa::ToSchema;
 
 use super::machine::spec_of;
 use super::update::{changed, merge};
@@ -20,13 +19,14 @@ use crate::failure::Failure;
 pub use policy::*;
 
 /// A number that programs tell of themselves in Prometheus' text format, such as the length of a queue.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Metric {
     /// Its name there. Samples that differ in their labels are added up.
     pub name: String,
     /// What each machine is to have of it at most on average.
-    #[schema(value_type = f64)]
+    #[cfg_attr(test, schema(value_type = f64))]
     pub target: Number,
     /// Where it is served.
     #[serde(default = "metrics_path")]
@@ -52,7 +52,8 @@ pub fn decimal(thousandths: u64) -> Number {
 }
 
 /// How a service follows its load.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Scaling {
     /// Fewest machines. With 0 there are none while no front door is asked for them: only where these alone lead there, by
@@ -84,7 +85,8 @@ fn shrink_after_ms() -> u64 {
 }
 
 /// A part of the requests that front doors get for a domain, in percent of all.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Share {
     /// Where it begins.
@@ -94,7 +96,8 @@ pub struct Share {
 }
 
 /// A service whose machine does its work and ends.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Job {
     /// When it runs: `MINUTE HOUR DAY MONTH WEEKDAY` as for cron, or `@daily` and the like. Absent: once, at once.
@@ -113,7 +116,8 @@ pub struct Job {
 }
 
 /// What is asked of a service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ServiceSpec {
     /// What each of its machines is to be.
@@ -211,7 +215,8 @@ impl ServiceSpec {
 }
 
 /// A service to be made.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateService {
     /// Its name, unique among the tenant's services; its machines are called NAME-1, NAME-2 and so on.
@@ -233,7 +238,8 @@ impl CreateService {
 }
 
 /// Changes to a service; what is absent stays.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateService {
     /// Fields of its spec, as by RFC 7386: null brings a field back to its default, an object such as `machine` or `machine.env`
@@ -258,7 +264,8 @@ impl UpdateService {
 }
 
 /// What an update of a service changes, by the names of the spec's fields.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ServiceChanges {
     /// What holds at once, without another machine.
     pub at_once: Vec<String>,
@@ -290,7 +297,8 @@ impl ServiceChanges {
 }
 
 /// Which template to return to.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RollBackService {
     /// Its number, as in the service's `history`; absent means the last one.
@@ -299,7 +307,8 @@ pub struct RollBackService {
 }
 
 /// How far the machines of a service are what they are to be.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum RolloutState {
     /// New machines are made, and take the place of old ones.
@@ -315,7 +324,8 @@ pub enum RolloutState {
 }
 
 /// The replacement of machines by others.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Rollout {
     /// How far it is.
     pub state: RolloutState,
@@ -327,7 +337,8 @@ pub struct Rollout {
 }
 
 /// A machine of a service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ServiceMachine {
     /// Its name.
     pub name: String,
@@ -364,14 +375,15 @@ impl ServiceMachine {
 }
 
 /// What the machines of a service tell of the metric by which it scales.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ServiceMetric {
     /// What a machine has of it on average; absent while that is unknown of all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<f64>)]
+    #[cfg_attr(test, schema(value_type = Option<f64>))]
     pub average: Option<Number>,
     /// What it is to have at most.
-    #[schema(value_type = f64)]
+    #[cfg_attr(test, schema(value_type = f64))]
     pub target: Number,
     /// Machines of which it is unknown, and why. The service does not shrink meanwhile.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -379,7 +391,8 @@ pub struct ServiceMetric {
 }
 
 /// What machines of a service were made of before.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct ServiceTemplate {
     /// Its number.
     pub number: u64,
@@ -392,7 +405,8 @@ pub struct ServiceTemplate {
 }
 
 /// One run of a job.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct JobRun {
     /// Counts the runs of its job from 1.
     pub number: u64,
@@ -414,7 +428,8 @@ pub struct JobRun {
 }
 
 /// A service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Service {
     /// Its tenant.
     pub tenant: String,
@@ -459,7 +474,8 @@ pub struct Service {
 }
 
 /// A service that has been changed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct UpdatedService {
     /// It.
     #[serde(flatten)]

@@ -1,10 +1,10 @@
 //! Sessions of browsers.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// A code that begins one session with the rights of whoever has asked for it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct SessionCode {
     /// The code. It is shown like a token, to `POST /v1/session` of this node.
     pub code: String,
@@ -16,7 +16,8 @@ pub struct SessionCode {
 }
 
 /// A session that has begun. Its other half is a cookie.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NewSession {
     /// To be sent as `Smartnode-Session` with each request, or as the second protocol of a websocket.
     pub key: String,

@@ -1,12 +1,12 @@
 //! Sinks and alarms.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::cluster::Trouble;
 
 /// Something that a sink can get.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Topic {
     /// Beginnings and ends of problems.
@@ -33,7 +33,8 @@ impl Topic {
 }
 
 /// A sink to be made or replaced.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PutSink {
     /// `https://`, `http://`, `smtp://`, `smtps://`, `syslog://`, `syslog+tls://`, `syslog+udp://`, `amqp://` or `amqps://`.
@@ -53,7 +54,8 @@ pub struct PutSink {
 }
 
 /// A place outside that is told what happens.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Sink {
     /// Its name.
     pub name: String,
@@ -85,7 +87,8 @@ pub struct Sink {
 }
 
 /// A problem, and whether sinks hear of it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Alarm {
     /// The problem.
     #[serde(flatten)]
@@ -96,7 +99,8 @@ pub struct Alarm {
 }
 
 /// Alarms that are not told for a while.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Mute {
     /// Which ones.
     pub what: String,
@@ -111,7 +115,8 @@ pub struct Mute {
 }
 
 /// What is not well now.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Alarms {
     /// The most urgent hundred.
     pub items: Vec<Alarm>,
@@ -122,7 +127,8 @@ pub struct Alarms {
 }
 
 /// A mute to be made or ended.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MuteAlarms {
     /// `all`, a kind such as `volume`, one thing such as `node/n2`, or a code such as `node-down`.

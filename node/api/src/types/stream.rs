@@ -5,14 +5,14 @@ use std::str::FromStr;
 
 use fabric::limits::{COMMAND_ARGS_MAX, COMMAND_BYTES_MAX, ENV_MAX, PATH_BYTES_MAX};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::backend::views::{self, CopyQuery, EventView, ExecQuery};
 use crate::failure::Failure;
 use crate::limits::EXEC_ENV_BYTES_MAX;
 
 /// Something that happened.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Event {
     /// Resume after this event with it (`Last-Event-ID`), on any node.
     pub cursor: String,
@@ -51,7 +51,8 @@ impl From<EventView> for Event {
 }
 
 /// A line that a machine printed: one JSON object per line of the answer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct LogLine {
     /// The machine, in the log of a project or an app.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -166,7 +167,8 @@ fn date(text: &str) -> Option<u64> {
 }
 
 /// Size of a terminal, in characters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Window {
     /// Lines.
@@ -176,7 +178,8 @@ pub struct Window {
 }
 
 /// A program to run inside a machine. Where it is silent, the program has what the machine's own one has.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Exec {
     /// Program and arguments.
@@ -245,7 +248,8 @@ fn in_machine(field: &str, path: &str) -> Result<(), Failure> {
 }
 
 /// Files to copy out of a machine or into it, as a tar archive.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CopyFiles {
     /// Absolute path in the machine.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use fabric::model::{self, Limit};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use utoipa::ToSchema;
 
 use super::Walls;
 use crate::extract::read_value;
@@ -42,7 +41,8 @@ pub fn check_host_name(name: &model::Name) -> Result<(), Failure> {
 }
 
 /// What a tenant may guarantee to its machines in all, and have of volumes; what is absent has no limit.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Quota {
     /// Thousandths of a core.
@@ -85,7 +85,8 @@ impl From<model::Quota> for Quota {
 }
 
 /// What a tenant uses of its limits, together with the tenants below it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Used {
     /// Thousandths of a core that its machines are guaranteed.
     pub cpu_millis: u64,
@@ -98,7 +99,8 @@ pub struct Used {
 }
 
 /// A tenant to be made.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateTenant {
     /// Its name, unique in the cluster.
@@ -124,7 +126,8 @@ pub struct CreateTenant {
 }
 
 /// Changes to a tenant; what is absent stays.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateTenant {
     /// Fields of its quota: null takes a limit away. One below what the tenant uses stops nothing, and refuses what is new.
@@ -159,7 +162,8 @@ impl UpdateTenant {
 }
 
 /// A tenant.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Tenant {
     /// Its name.
     pub name: String,

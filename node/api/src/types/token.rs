@@ -2,14 +2,14 @@
 
 use fabric::limits::{TOKEN_TTL_MAX, TOKEN_USES_MAX};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::Role;
 use crate::backend::views::{MadeToken, NewToken, TokenView};
 use crate::failure::Failure;
 
 /// A token to be made.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateToken {
     /// What it admits as.
@@ -48,7 +48,8 @@ impl CreateToken {
 }
 
 /// A token, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Token {
     /// Its id.
     pub id: String,
@@ -75,7 +76,8 @@ impl From<TokenView> for Token {
 }
 
 /// A new token: the only time its secret is seen.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct NewTokenAnswer {
     /// The token.
     pub token: String,

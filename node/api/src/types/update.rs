@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use fabric::model;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use utoipa::ToSchema;
 
 use super::{Machine, MachineSpec};
 use crate::extract::read_value;
@@ -27,7 +26,8 @@ const AT_ONCE: [&str; 12] = [
 ];
 
 /// Changes to a machine; what is absent stays.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateMachine {
     /// Replaces all labels.
@@ -97,7 +97,8 @@ pub(super) fn changed(old: &Map<String, Value>, new: &Map<String, Value>) -> Vec
 }
 
 /// What an update changes, by the names of the spec's fields.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Changes {
     /// What holds at once.
     pub at_once: Vec<String>,
@@ -129,7 +130,8 @@ impl Changes {
 }
 
 /// A machine that has been changed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct UpdatedMachine {
     /// It.
     #[serde(flatten)]

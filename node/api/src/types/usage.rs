@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// A price list.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Prices {
     /// Three capital letters, such as `EUR`.
@@ -17,7 +17,8 @@ pub struct Prices {
 }
 
 /// What one thing has used of one meter.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct UsageLine {
     /// Who pays; `acme (deleted)` for a tenant that is gone.
     pub tenant: String,
@@ -38,7 +39,8 @@ pub struct UsageLine {
 }
 
 /// What a tenant and those below it may spend in a month.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetBudget {
     /// The amount. Alarms begin at 80 % and at 100 % of it.
@@ -49,7 +51,8 @@ pub struct SetBudget {
 }
 
 /// A budget, and how much of it is used.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Budget {
     /// Whose.
     pub tenant: String,
@@ -62,7 +65,8 @@ pub struct Budget {
 }
 
 /// The usage of a month.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct UsageReport {
     /// Such as `2026-12`, by UTC.
     pub month: String,

@@ -5,7 +5,6 @@ use std::fmt;
 use fabric::ids::NodeId;
 use fabric::model::{self, BackupPlan, Name, Outside, VOLUME_BYTES, VOLUME_EVERY_MS};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::parse_name;
 use crate::failure::Failure;
@@ -24,7 +23,8 @@ pub(super) fn week() -> u32 {
 }
 
 /// A volume to be made, or a snapshot or a clone of one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateVolume {
     /// Its name: 1 to 63 of a-z, 0-9 and -, unique within the tenant.
@@ -56,7 +56,8 @@ pub struct CreateVolume {
 }
 
 /// A change of a volume; what is absent stays.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateVolume {
     /// A larger size.
@@ -71,7 +72,8 @@ pub struct UpdateVolume {
 }
 
 /// A volume is to have the content of one of its snapshots.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RestoreVolume {
     /// Name of the snapshot.
@@ -79,7 +81,8 @@ pub struct RestoreVolume {
 }
 
 /// A place for backups, with what it takes to write there. It does not take the key by which they are read.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BackupPlace {
     /// A directory of the volume's node, or `s3://BUCKET/PREFIX`.
@@ -113,7 +116,8 @@ impl fmt::Debug for BackupPlace {
 }
 
 /// A volume is to be backed up now.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BackUpVolume {
     /// Where to.
@@ -131,7 +135,8 @@ pub struct BackUpVolume {
 }
 
 /// A volume is to be backed up again and again, by the node that has it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ScheduleBackups {
     /// Where to; absent ends it. The ledger keeps this encrypted.
@@ -153,7 +158,8 @@ pub struct ScheduleBackups {
 }
 
 /// How a volume or the cluster is backed up, and how that went last.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct VolumeBackups {
     /// Where to.
     pub to: String,
@@ -255,7 +261,8 @@ impl CreateVolume {
 }
 
 /// A copy of a volume on another node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct VolumeCopy {
     /// Name of the node.
     pub node: String,
@@ -276,7 +283,8 @@ pub struct VolumeCopy {
 }
 
 /// A volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Volume {
     /// Its tenant.
     pub tenant: String,

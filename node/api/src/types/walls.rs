@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// One of the further limits of a tenant.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct TenantLimit {
     /// The limit for its tokens; absent when there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -17,7 +17,8 @@ pub struct TenantLimit {
 }
 
 /// What a tenant was given, and may take.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct Walls {
     /// Its limits hold for operators, too, and its machines reach no private address but those of `reach`.
@@ -33,7 +34,8 @@ pub struct Walls {
 }
 
 /// Why a domain is a tenant's.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum DomainProof {
     /// An operator has given it, with all names below it.
@@ -45,7 +47,8 @@ pub enum DomainProof {
 }
 
 /// A domain that a tenant owns.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct OwnedDomain {
     /// Its name.
     pub name: String,
@@ -59,7 +62,8 @@ pub struct OwnedDomain {
 }
 
 /// For whom a node is.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct DedicateNode {
     /// The only tenant whose machines it gets; absent stands for all that have no nodes of their own.

@@ -2,10 +2,10 @@
 
 use fabric::model;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// What a machine is.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum MachineKind {
     /// Programs on the kernel of their host.
@@ -35,7 +35,8 @@ impl From<model::MachineKind> for MachineKind {
 }
 
 /// Which process is pid 1 of a machine.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Init {
     /// One of the fabric's, unless the machine's program is one that has to be pid 1, such as systemd.
@@ -79,7 +80,8 @@ impl From<model::Init> for Init {
 }
 
 /// How a machine's health is checked. Where it is silent, the image decides.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct HealthCheck {
     /// `["CMD", PROGRAM, ARG...]`, `["CMD-SHELL", LINE]`, `["TCP", PORT]`, `["HTTP", PORT, PATH]` or `["NONE"]`; empty means the
@@ -129,7 +131,8 @@ impl From<model::HealthCheck> for HealthCheck {
 }
 
 /// What the health checks of a machine say.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Health {
     /// No check has passed yet.
@@ -151,7 +154,8 @@ impl From<model::Health> for Health {
 }
 
 /// A run of a machine's program that is over.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct PastRun {
     /// When it began; 0 when the program did not start.
     pub started_ms: u64,

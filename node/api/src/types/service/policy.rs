@@ -2,10 +2,10 @@
 
 use fabric::model;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// In what order a machine is replaced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum UpdateOrder {
     /// The new one is ready before the old one goes.
@@ -15,7 +15,8 @@ pub enum UpdateOrder {
 }
 
 /// What follows when new machines do not get ready.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum OnFailure {
     /// Machines are again made of what was well before.
@@ -28,7 +29,8 @@ pub enum OnFailure {
 }
 
 /// How the machines of a service are replaced by others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct UpdatePolicy {
     /// Machines that are replaced at once.

@@ -1,0 +1,159 @@
+//! The table of paths and their handlers.
+
+use axum::Router;
+use axum::routing::MethodRouter;
+
+use super::handlers::{
+    Shared, access, apps, backup, chunks, cluster, disks, doors, history, images, kept, kv, logins, logs, machines,
+    networks, nodes, projects, reach, secrets, service, sessions, sinks, streams, tenants, terminals, usage, volumes,
+    walls,
+};
+
+macro_rules! routes {
+    ($($path:literal => $($method:ident($module:ident::$handler:ident)),+;)+) => {
+        pub fn table() -> Router<Shared> {
+            let routes = [$(($path, MethodRouter::new()$(.$method($module::$handler))+)),+];
+            routes.into_iter().fold(Router::new(), |router, (path, methods)| router.route(path, methods))
+        }
+
+        /// The handlers' OpenAPI annotations. Panics if one names another method or path than the table.
+        #[cfg(test)]
+        pub fn annotations() -> utoipa::openapi::OpenApi {
+            use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
+            let routes: &[fn() -> UtoipaMethodRouter<Shared>] = &[$($(|| {
+                let route = utoipa_axum::routes!($module::$handler);
+                let agrees = route.1.paths.get($path).is_some_and(|item| item.$method.is_some());
+                assert!(agrees, concat!("wrong annotation for ", stringify!($method), " {}"), $path);
+                route
+            }),+),+];
+            routes.iter().fold(OpenApiRouter::new(), |router, route| router.routes(route())).into_openapi()
+        }
+    };
+}
+
+routes! {
+    "/healthz" => get(cluster::healthz);
+    "/metrics" => get(cluster::metrics_text);
+    "/readyz" => get(cluster::readyz);
+    "/v1/alarms" => get(sinks::alarms);
+    "/v1/alarms/mute" => post(sinks::mute);
+    "/v1/api-tokens" => get(access::list_tokens), post(access::create_token);
+    "/v1/api-tokens/{id}" => delete(access::revoke_token);
+    "/v1/audit" => get(walls::audit);
+    "/v1/backup" => post(backup::backup), put(backup::schedule), get(backup::scheduled);
+    "/v1/balance" => post(nodes::balance), put(nodes::balance_after);
+    "/v1/disks" => get(disks::list);
+    "/v1/disks/{id}" => delete(disks::delete);
+    "/v1/disks/{id}/restore" => post(disks::restore);
+    "/v1/events" => get(streams::events);
+    "/v1/history" => get(history::of_cluster);
+    "/v1/kept-volumes" => get(kept::list), post(kept::adopt);
+    "/v1/kept-volumes/{id}" => delete(kept::delete);
+    "/v1/kept-volumes/{id}/restore" => post(kept::restore);
+    "/v1/login" => get(logins::ways);
+    "/v1/login/begin" => post(logins::begin);
+    "/v1/login/finish" => post(logins::finish);
+    "/v1/nodes" => get(nodes::list);
+    "/v1/nodes/{node}" => get(nodes::inspect), delete(nodes::remove);
+    "/v1/nodes/{node}/cordon" => post(nodes::cordon);
+    "/v1/nodes/{node}/drain" => post(nodes::drain);
+    "/v1/nodes/{node}/history" => get(history::of_node);
+    "/v1/nodes/{node}/tenant" => put(walls::dedicate);
+    "/v1/nodes/{node}/uncordon" => post(nodes::uncordon);
+    "/v1/operations" => get(cluster::list_operations);
+    "/v1/operations/{id}" => get(cluster::operation), delete(cluster::cancel_operation);
+    "/v1/prices" => put(usage::set_prices);
+    "/v1/secrets/rotate" => post(secrets::rotate);
+    "/v1/self/leave" => post(cluster::leave);
+    "/v1/self/recover" => post(backup::recover);
+    "/v1/self/stop" => post(cluster::stop);
+    "/v1/session" => post(sessions::begin), delete(sessions::end);
+    "/v1/session/codes" => post(sessions::make_code);
+    "/v1/sinks" => get(sinks::list);
+    "/v1/sinks/{name}" => put(sinks::put), delete(sinks::delete);
+    "/v1/sinks/{name}/test" => post(sinks::test);
+    "/v1/sso" => get(logins::sso), put(logins::set_sso), delete(logins::delete_sso);
+    "/v1/status" => get(cluster::status);
+    "/v1/tenants" => get(tenants::list), post(tenants::create);
+    "/v1/tenants/{tenant}" => get(tenants::inspect), patch(tenants::update), delete(tenants::delete);
+    "/v1/tenants/{tenant}/apps" => get(apps::list);
+    "/v1/tenants/{tenant}/apps/{name}" => get(apps::inspect), put(apps::put), delete(apps::delete);
+    "/v1/tenants/{tenant}/apps/{name}/logs" => get(apps::logs);
+    "/v1/tenants/{tenant}/apps/{name}/rollback" => post(apps::roll_back);
+    "/v1/tenants/{tenant}/apps/{name}/schedules" => put(apps::schedules);
+    "/v1/tenants/{tenant}/apps/{name}/secrets/{key}" => put(apps::set_secret), delete(apps::delete_secret);
+    "/v1/tenants/{tenant}/apps/{name}/traffic" => put(apps::traffic);
+    "/v1/tenants/{tenant}/archives" => post(images::import);
+    "/v1/tenants/{tenant}/budget" => put(usage::set_budget), delete(usage::delete_budget);
+    "/v1/tenants/{tenant}/certificates" => get(doors::list_certificates);
+    "/v1/tenants/{tenant}/certificates/{domain}" => put(doors::give_certificate), delete(doors::delete_certificate);
+    "/v1/tenants/{tenant}/chunks" => post(chunks::missing);
+    "/v1/tenants/{tenant}/chunks/{digest}" => put(chunks::put);
+    "/v1/tenants/{tenant}/domains" => get(doors::list);
+    "/v1/tenants/{tenant}/domains/{domain}/login" => put(logins::set_door);
+    "/v1/tenants/{tenant}/floating/{name}" => put(reach::put_floating), delete(reach::delete_floating);
+    "/v1/tenants/{tenant}/history" => get(history::of_tenant);
+    "/v1/tenants/{tenant}/images" => get(images::list), post(images::create);
+    "/v1/tenants/{tenant}/images/{name}" => get(images::inspect), delete(images::delete);
+    "/v1/tenants/{tenant}/images/{name}/archive" => get(images::export);
+    "/v1/tenants/{tenant}/images/{name}/check" => post(images::check);
+    "/v1/tenants/{tenant}/images/{name}/import" => post(chunks::import);
+    "/v1/tenants/{tenant}/images/{name}/prefetch" => post(images::prefetch);
+    "/v1/tenants/{tenant}/images/{name}/pull" => post(images::pull);
+    "/v1/tenants/{tenant}/kv/{name}" => get(kv::list);
+    "/v1/tenants/{tenant}/kv/{name}/value" => get(kv::get), put(kv::put), delete(kv::delete);
+    "/v1/tenants/{tenant}/log-retention" => get(logs::retention), put(logs::set_retention);
+    "/v1/tenants/{tenant}/logs" => get(logs::search);
+    "/v1/tenants/{tenant}/machines" => get(machines::list), post(machines::create);
+    "/v1/tenants/{tenant}/machines/{name}" => get(machines::inspect), patch(machines::update), delete(machines::delete);
+    "/v1/tenants/{tenant}/machines/{name}/abandon-disk" => post(disks::abandon);
+    "/v1/tenants/{tenant}/machines/{name}/console" => post(streams::console), get(terminals::console_by_websocket);
+    "/v1/tenants/{tenant}/machines/{name}/copy" => post(streams::copy);
+    "/v1/tenants/{tenant}/machines/{name}/exec" => post(streams::exec), get(terminals::exec_by_websocket);
+    "/v1/tenants/{tenant}/machines/{name}/firewall" => put(networks::guard_machine);
+    "/v1/tenants/{tenant}/machines/{name}/forward" => post(streams::forward);
+    "/v1/tenants/{tenant}/machines/{name}/history" => get(history::of_machine);
+    "/v1/tenants/{tenant}/machines/{name}/logs" => get(streams::logs);
+    "/v1/tenants/{tenant}/machines/{name}/move" => post(machines::move_machine), delete(machines::cancel_move);
+    "/v1/tenants/{tenant}/machines/{name}/restart" => post(machines::restart);
+    "/v1/tenants/{tenant}/machines/{name}/start" => post(machines::start);
+    "/v1/tenants/{tenant}/machines/{name}/stop" => post(machines::stop);
+    "/v1/tenants/{tenant}/machines/{name}/trace" => get(networks::trace);
+    "/v1/tenants/{tenant}/members" => get(access::list_members);
+    "/v1/tenants/{tenant}/members/{name}" => put(access::put_member), delete(access::remove_member);
+    "/v1/tenants/{tenant}/networks" => get(networks::list), post(networks::create);
+    "/v1/tenants/{tenant}/networks/{name}" => get(networks::inspect), delete(networks::delete);
+    "/v1/tenants/{tenant}/networks/{name}/firewall" => put(networks::guard);
+    "/v1/tenants/{tenant}/networks/{name}/routes" => put(reach::set_routes);
+    "/v1/tenants/{tenant}/owned-domains" => get(walls::owned);
+    "/v1/tenants/{tenant}/owned-domains/{domain}" => put(walls::own), delete(walls::release);
+    "/v1/tenants/{tenant}/projects" => get(projects::list);
+    "/v1/tenants/{tenant}/projects/{name}" => get(projects::inspect), put(projects::put), delete(projects::delete);
+    "/v1/tenants/{tenant}/projects/{name}/down" => post(projects::down);
+    "/v1/tenants/{tenant}/projects/{name}/logs" => get(projects::logs);
+    "/v1/tenants/{tenant}/projects/{name}/rollback" => post(projects::roll_back);
+    "/v1/tenants/{tenant}/secrets" => get(secrets::list);
+    "/v1/tenants/{tenant}/secrets/{name}" => get(secrets::inspect), put(secrets::set), delete(secrets::delete);
+    "/v1/tenants/{tenant}/services" => get(service::list), post(service::create);
+    "/v1/tenants/{tenant}/services/{name}" => get(service::inspect), patch(service::update), delete(service::delete);
+    "/v1/tenants/{tenant}/services/{name}/history" => get(history::of_service);
+    "/v1/tenants/{tenant}/services/{name}/logs" => get(streams::service_logs);
+    "/v1/tenants/{tenant}/services/{name}/resume" => post(service::resume);
+    "/v1/tenants/{tenant}/services/{name}/rollback" => post(service::roll_back);
+    "/v1/tenants/{tenant}/services/{name}/run" => post(service::run);
+    "/v1/tenants/{tenant}/volumes" => get(volumes::list), post(volumes::create);
+    "/v1/tenants/{tenant}/volumes/{name}" => get(volumes::inspect), patch(volumes::update), delete(volumes::delete);
+    "/v1/tenants/{tenant}/volumes/{name}/backup" => post(volumes::back_up);
+    "/v1/tenants/{tenant}/volumes/{name}/content" => post(volumes::import);
+    "/v1/tenants/{tenant}/volumes/{name}/move" => post(kept::move_volume);
+    "/v1/tenants/{tenant}/volumes/{name}/restore" => post(volumes::restore);
+    "/v1/tenants/{tenant}/volumes/{name}/schedule" => post(volumes::schedule);
+    "/v1/tenants/{tenant}/vpn-clients" => get(reach::list_clients), post(reach::create_client);
+    "/v1/tenants/{tenant}/vpn-clients/{name}" => delete(reach::delete_client);
+    "/v1/tokens" => get(cluster::list_tokens), post(cluster::create_token);
+    "/v1/tokens/{id}" => delete(cluster::revoke_token);
+    "/v1/usage" => get(usage::report);
+    "/v1/version" => get(cluster::version);
+    "/v1/whoami" => get(access::who_am_i);
+    "/v1/whoami/can" => get(access::can_i);
+}
