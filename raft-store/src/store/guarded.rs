@@ -1,8 +1,7 @@
 //! Safe use of a file that may be damaged, since redb panics on some kinds of damage instead of returning an error.
 //!
-//! The whole file is checked only after a crash, because that has to read everything. Data that is read at every start
-//! (the tables, every entry of the log, the snapshot) is read inside [`guarded`], and so is every transaction. So
-//! damage is reported like other errors, and no task waits for one that a panic has ended.
+//! The check at startup and every transaction run inside [`guarded`]. So damage is reported like other errors, and no
+//! task waits for one that a panic has ended.
 
 use std::any::Any;
 use std::cell::Cell;

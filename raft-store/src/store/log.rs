@@ -49,6 +49,12 @@ fn decode(index: u64, frame: &[u8]) -> Result<Entry, StoreError> {
     record.into_entry().map_err(|cause| damaged(name(), cause))
 }
 
+/// Locates damage that redb has reported, if it is within a log entry.
+pub(super) fn first_damaged_entry(database: &redb::Database) -> Option<StoreError> {
+    let table = database.begin_read().ok()?.open_table(LOG).ok()?;
+    table.iter().ok()?.map_while(Result::ok).find_map(|(index, frame)| decode(index.value(), frame.value()).err())
+}
+
 impl Store {
     /// Reads every entry once, so that a damaged one stops the node before it takes part in anything.
     pub(super) fn verify_log(&self) -> Result<(), StoreError> {

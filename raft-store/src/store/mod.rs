@@ -84,11 +84,12 @@ impl Store {
         let note = identity::noted(disk)?;
         identity::check_there(disk, note.as_ref(), begun)?;
         let fresh = IdentityV1::draw(entropy);
-        if !disk.exists(FILE).map_err(disk_failed(FILE, "looking for it"))? {
+        let database = if disk.exists(FILE).map_err(disk_failed(FILE, "looking for it"))? {
+            open_verified(disk, fresh)?
+        } else {
             journal::make(disk, fresh)?;
-        }
-        let database = open_database(disk, FILE, DATABASE_CACHE_BYTES, |database| prepare(database, fresh))
-            .map_err(|source| StoreError::Open { file: FILE, source: Box::new(source) })?;
+            open_database(disk, FILE, DATABASE_CACHE_BYTES, |database| prepare(database, fresh)).map_err(open_failed)?
+        };
         check_format(&database)?;
         let id = identity::check(&database, disk, note)?;
         let missing = |what| move || damaged(what, "it is missing");
@@ -205,6 +206,21 @@ impl Store {
     fn next_generation(&self) -> u64 {
         self.generation.fetch_add(1, Ordering::Relaxed) + 1
     }
+}
+
+/// Opens an existing database, and verifies its checksums before the first write. A commit on damaged pages can panic
+/// again while it unwinds, which aborts the process. If redb drops a damaged last commit, the journal detects that.
+fn open_verified(disk: &dyn Disk, fresh: IdentityV1) -> Result<Database, StoreError> {
+    let mut database = open_database(disk, FILE, DATABASE_CACHE_BYTES, |_| Ok(())).map_err(open_failed)?;
+    if let Err(error) = database.check_integrity() {
+        return Err(log::first_damaged_entry(&database).unwrap_or_else(|| open_failed(error.into())));
+    }
+    prepare(&database, fresh).map_err(open_failed)?;
+    Ok(database)
+}
+
+fn open_failed(source: redb::Error) -> StoreError {
+    StoreError::Open { file: FILE, source: Box::new(source) }
 }
 
 fn check_format(database: &Database) -> Result<(), StoreError> {
