@@ -15,3 +15,4 @@ pub mod tree;
 pub mod uploads;
 pub mod vault;
 pub mod volumes;
+mod zeros;

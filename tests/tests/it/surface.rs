@@ -26,8 +26,10 @@ fn every_command_and_flag_is_there() {
     let program = smartnode_tests::smartnode();
     let mut lost = Vec::new();
     let releases = releases();
+    let mut pages = BTreeMap::new();
     for (command, flags) in releases.iter().flat_map(|release| release["cli"].as_object().unwrap()) {
-        let help = Command::new(&program).args(command.split_whitespace()).arg("--help").output().unwrap();
+        let run = || Command::new(&program).args(command.split_whitespace()).arg("--help").output().unwrap();
+        let help = pages.entry(command).or_insert_with(run);
         let text = String::from_utf8_lossy(&help.stdout).into_owned();
         if !help.status.success() {
             lost.push(format!("smartnode {command}"));

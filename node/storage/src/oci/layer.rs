@@ -17,6 +17,7 @@ use crate::images::limits::COMMIT_BYTES;
 use crate::images::{FILE_BYTES, Session, StoreError, is_kept};
 use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1, block_len, blocks_of, shown};
 use crate::tree::limits::TREE_FILE_BYTES_MAX;
+use crate::zeros::is_zero;
 
 /// Prefix of names that mark deletions.
 const WHITEOUT: &[u8] = b".wh.";
@@ -207,7 +208,7 @@ impl Reading<'_> {
                 }
                 span = if now < left { Some((at + now, left - now)) } else { spans.next() };
             }
-            let is_hole = self.block.iter().all(|byte| *byte == 0);
+            let is_hole = is_zero(&self.block);
             if !is_hole {
                 self.block.resize(length, 0);
             }

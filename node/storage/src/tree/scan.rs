@@ -22,6 +22,7 @@ use thiserror::Error;
 use super::entry::{Layer, LayerEntryV1, LayerError, LayerKindV1, Tally, block_len, blocks_of, carries, shown};
 use super::limits::*;
 use super::within::{Within, Xattrs};
+use crate::zeros::is_zero;
 
 /// Why a layer cannot be scanned.
 #[derive(Debug, Error)]
@@ -348,7 +349,7 @@ fn hash(file: &File, size: u64) -> io::Result<Vec<Digest>> {
         }
         let block = &mut buffer[..block_len(size, index)];
         fill(file, index, block)?;
-        if block.iter().any(|b| *b != 0) {
+        if !is_zero(block) {
             blocks[index as usize] = Digest::of(block);
         }
         index += 1;

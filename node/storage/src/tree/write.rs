@@ -8,6 +8,7 @@ use rustix::fs::FallocateFlags;
 
 use super::entry::{LayerEntryV1, LayerKindV1};
 use super::within::{Meta, Within};
+use crate::zeros::is_zero;
 
 /// Granularity of holes: a page, which is the block size of most file systems.
 const HOLE_BYTES: usize = 4096;
@@ -57,7 +58,6 @@ pub fn dress(within: &Within, entry: &LayerEntryV1, meta: &Meta<'_>) -> io::Resu
 /// # Errors
 /// When the file system refuses.
 pub fn write_sparsely(file: &File, mut at: u64, mut bytes: &[u8]) -> io::Result<()> {
-    let is_zero = |hole: &[u8]| hole.iter().all(|byte| *byte == 0);
     while let Some(first) = bytes.chunks(HOLE_BYTES).next() {
         let zero = is_zero(first);
         let alike = bytes.chunks(HOLE_BYTES).take_while(|hole| is_zero(hole) == zero);

@@ -106,7 +106,7 @@ impl Image {
 
 /// The digest of some blocks; the default digest for zeros.
 pub fn digest(bytes: &[u8]) -> Digest {
-    let is_zero = bytes.chunks(64).all(|some| some.iter().all(|byte| *byte == 0));
+    let is_zero = crate::zeros::is_zero(bytes);
     if is_zero { Digest::default() } else { Digest::of(bytes) }
 }
 
