@@ -42,7 +42,7 @@ impl State {
 
     fn check_names(&self) -> Result<(), String> {
         let mut machines = BTreeMap::new();
-        for (id, machine) in &self.machines {
+        for (id, machine) in self.machines.iter() {
             if machine.id != *id || !self.tenants.contains_key(&machine.tenant) {
                 return Err(format!("machine {id:?} is under another id, or its tenant {} is gone", machine.tenant));
             }

@@ -29,6 +29,7 @@ mod records;
 mod secrets;
 mod services;
 mod settings;
+mod table;
 mod tally;
 mod tenants;
 #[cfg(test)]
@@ -63,6 +64,7 @@ pub use policies::*;
 pub use reach::{FLOATING_MACHINES_MAX, GATEWAYS_MAX, ROUTES_MAX, VPN_CLIENTS_MAX};
 pub use records::*;
 pub use secrets::*;
+pub use table::Table;
 pub use troubles::*;
 pub use walls::{WallRecord, WallRecordV1};
 pub use words::{bytes as words_of_bytes, cores as words_of_cores};
@@ -117,7 +119,7 @@ pub struct State {
     /// Networks.
     pub networks: OrdMap<Vni, NetworkRecord>,
     /// Machines.
-    pub machines: OrdMap<MachineId, MachineRecord>,
+    pub machines: Table<MachineId, MachineRecord>,
     /// Services by (tenant, name).
     pub services: OrdMap<(Name, Name), ServiceRecord>,
     /// Volumes and their snapshots.

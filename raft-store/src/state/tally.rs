@@ -64,8 +64,8 @@ fn changes<'a, K: Ord, V: PartialEq>(
 fn recounted(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
     let mut found: [Vec<(Name, Tally)>; 2] = Default::default();
     macro_rules! count {
-        ($($records:ident: |$it:ident| $tenant:expr, $tally:expr;)*) => {$(
-            for (old, new) in changes(&before.$records, &after.$records) {
+        ($($($field:tt).+: |$it:ident| $tenant:expr, $tally:expr;)*) => {$(
+            for (old, new) in changes(&before.$($field).+, &after.$($field).+) {
                 for (side, record) in [old, new].into_iter().enumerate() {
                     found[side].extend(record.and_then(|$it| Some((Option::<&Name>::from($tenant)?.clone(), $tally))));
                 }
@@ -73,7 +73,7 @@ fn recounted(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
         )*};
     }
     count! {
-        machines: |it| &it.tenant, tally(bytes(it), &[
+        machines.0: |it| &it.tenant, tally(bytes(&**it), &[
             (Bound::LedgerBytes, MACHINE_BYTES),
             (Bound::Processes, it.spec.resources.pids_max.into()),
             (Bound::Addresses, it.interfaces.iter().map(|interface| interface.addresses.len() as u64).sum()),
@@ -238,7 +238,7 @@ impl State {
 
     /// Refuses ports, domains and privileges that machines and services have gained since `before`, unless they may have them.
     fn check_owners(&self, before: &State, by_token: bool) -> Result<(), Refusal> {
-        let machines = changes(&before.machines, &self.machines).filter_map(|(old, new)| {
+        let machines = changes(&before.machines.0, &self.machines.0).filter_map(|(old, new)| {
             new.map(|new| (&new.tenant, old.map(|old| (&old.spec, old.image == new.image)), &new.spec))
         });
         let services = changes(&before.services, &self.services).filter_map(|(old, new)| {

@@ -22,8 +22,8 @@ pub async fn run(context: Arc<Context>, kv: Replica) {
         let plan = cluster.ledger.read(|state| state.settings.later.backup.clone());
         let at = plan.as_deref().map(|plan| volumes::due(plan, now_ms));
         let wait = at.map_or(LOOK, |at| Duration::from_millis(at.saturating_sub(now_ms)).min(LOOK));
-        let leads = cluster.ledger.status().part == RaftRole::Leader;
-        if let Some(plan) = plan.filter(|_| wait.is_zero() && leads) {
+        let leads = || cluster.ledger.status().part == RaftRole::Leader;
+        if let Some(plan) = plan.filter(|_| wait.is_zero() && leads()) {
             if let Err(refusal) = by_schedule(&context, &kv, &plan).await {
                 tracing::info!(reason = %refusal, "the cluster is not backed up now");
                 tokio::time::sleep(LOOK).await;
