@@ -70,7 +70,7 @@ mod tests {
         let found = check(&state(1, 60_000));
         assert!(found[0].contains("web is Done and has 2 machines, 2 of them others; 2 are asked for"), "{found:?}");
         let mut fewer = state(2, 60_000);
-        fewer.machines.clear();
+        fewer.machines = Default::default();
         assert!(check(&fewer)[0].contains("has 0 machines"));
     }
 }
