@@ -357,7 +357,7 @@ pub const HOST_SHUT_DOWN: &str = "its host was shut down";
 /// Reason of a machine whose supervisor disappeared, as in a power cut. Released nodes report exactly this text.
 pub const SUPERVISOR_KILLED: &str = "its supervisor was killed, and the machine with it";
 
-/// Whether a status reason means that the host ended the run, so that the exit code is no failure of the workload.
+/// Whether a status reason means that the host ended the run, so the exit code is not a failure of the workload.
 pub fn is_host_interruption(reason: &str) -> bool {
     reason.starts_with(HOST_SHUT_DOWN) || reason.starts_with(SUPERVISOR_KILLED)
 }

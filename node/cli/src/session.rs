@@ -167,7 +167,7 @@ impl Session {
         }
     }
 
-    /// The daemon's process, if it runs on this host. A socket alone is no proof of that, since SSH can forward it.
+    /// The daemon's process, if it runs on this host. A socket alone does not prove that: SSH can forward it.
     pub async fn daemon_process(&self) -> Option<DaemonProcess> {
         match self.client.address() {
             Address::Unix(socket) if !self.daemon_has_ended() => DaemonProcess::listening_on(socket).await,
