@@ -106,6 +106,9 @@ fn value_of(c: char) -> Option<usize> {
 /// Whether a text contains a whole token of either kind, so that it must not be logged or sent back.
 pub fn is_in(text: &str) -> bool {
     [(PREFIX, CHARS), (api::PREFIX, api::CHARS)].into_iter().any(|(prefix, digits)| {
+        if text.len() < prefix.len() + digits {
+            return false;
+        }
         let mut behind = text.match_indices(prefix).map(|(at, _)| &text[at + prefix.len()..]);
         behind.any(|rest| rest.chars().take_while(|c| value_of(*c).is_some()).count() >= digits)
     })

@@ -124,18 +124,30 @@ pub struct Header {
 /// # Panics
 /// When the frame would exceed [`FRAME_BYTES_MAX`]: callers limit the size of their records.
 pub fn encode<T: Record>(value: &T) -> Vec<u8> {
-    let body = rkyv::to_bytes::<rancor::Error>(value).expect("serializing into memory cannot fail");
+    frame_of(T::TYPE, T::VERSION, &body_of(value))
+}
+
+/// The length of what [`encode`] returns, without the cost of the checksum.
+pub fn encoded_len<T: Record>(value: &T) -> usize {
+    HEADER_BYTES + body_of(value).len()
+}
+
+fn body_of<T: Record>(value: &T) -> rkyv::util::AlignedVec {
+    rkyv::to_bytes::<rancor::Error>(value).expect("serializing into memory cannot fail")
+}
+
+fn frame_of(record_type: u16, version: u16, body: &[u8]) -> Vec<u8> {
     assert!(body.len() + HEADER_BYTES <= FRAME_BYTES_MAX, "frame of {} bytes", body.len());
     let mut out = Vec::with_capacity(HEADER_BYTES + body.len());
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&PROTOCOL.to_le_bytes());
-    out.extend_from_slice(&T::TYPE.to_le_bytes());
-    out.extend_from_slice(&T::VERSION.to_le_bytes());
+    out.extend_from_slice(&record_type.to_le_bytes());
+    out.extend_from_slice(&version.to_le_bytes());
     out.extend_from_slice(&[0, 0]);
     out.extend_from_slice(&(body.len() as u32).to_le_bytes());
-    let checksum = checksum(&out, &body);
+    let checksum = checksum(&out, body);
     out.extend_from_slice(&checksum);
-    out.extend_from_slice(&body);
+    out.extend_from_slice(body);
     out
 }
 

@@ -314,7 +314,7 @@ impl Gate {
             _ if work == RequestKind::Bulk => Body::from(read_body(body, API_BULK_BYTES_MAX, API_BULK_TIMEOUT).await?),
             _ => Body::from(read_body(body, work.body_bytes_max(), API_BODY_TIMEOUT).await?),
         };
-        let what = format!("{} {}", parts.method, parts.uri.path());
+        let (method, uri) = (parts.method.clone(), parts.uri.clone());
         let caller = caller.filter(|_| parts.uri.path() != DOCUMENT);
         let patience = work.patience();
         let request = Request::from_parts(parts, body);
@@ -324,7 +324,7 @@ impl Gate {
                 None => response,
             }),
             Ok(Err(never)) => match never {},
-            Err(_) => Err(Failure::timeout(&what, patience)),
+            Err(_) => Err(Failure::timeout(&format!("{method} {}", uri.path()), patience)),
         }
     }
 
@@ -347,7 +347,8 @@ fn too_many() -> Failure {
 
 /// Refuses a request whose address has a token in it: servers and proxies write addresses to their logs.
 fn without_token(uri: &Uri) -> Result<(), Failure> {
-    if !fabric::token::is_in(&uri.to_string()) {
+    let parts = [uri.authority().map(|it| it.as_str()), uri.path_and_query().map(|it| it.as_str())];
+    if !parts.into_iter().flatten().any(fabric::token::is_in) {
         return Ok(());
     }
     Err(Failure::new("invalid", "the address of this request has a token in it, where others may read it")

@@ -27,8 +27,8 @@ use crate::snapshot::{CaKeys, Reader};
 use crate::state::State;
 use crate::store::encode_state;
 use crate::tuning::{
-    CUT_OFF, FEED_WAIT, FULL_COPY_EVERY, NEWS_PAUSE, PAGE_TIMEOUT, READ_TIMEOUT, REPLICA_BYTES_MAX, RETRY_MAX,
-    RETRY_MIN,
+    CUT_OFF, FEED_WAIT, FULL_COPY_EVERY, NEWS_PAUSE, NEWS_PAUSE_MAX, NEWS_PAUSE_PER_ENTRY, PAGE_TIMEOUT, READ_TIMEOUT,
+    REPLICA_BYTES_MAX, RETRY_MAX, RETRY_MIN,
 };
 use crate::types::Member;
 use crate::witness;
@@ -463,14 +463,17 @@ pub(super) async fn follow(inner: Weak<Inner>) {
 }
 
 /// Announces the index of applied entries to the tasks that watch for changes. The first entry is announced at once,
-/// those of a burst every `NEWS_PAUSE`, since each of the many watchers looks at the state every time.
+/// those of a burst after a pause that grows with the write rate, since every notification makes all watchers read the state.
 pub(super) async fn tell(inner: Weak<Inner>) {
     let Some(mut applied) = inner.upgrade().map(|ledger| ledger.shared.applied.subscribe()) else { return };
+    let mut previous = *applied.borrow();
     while applied.changed().await.is_ok() {
         let index = *applied.borrow_and_update();
         let Some(ledger) = inner.upgrade() else { return };
         ledger.saw(index);
         drop(ledger);
-        sleep(NEWS_PAUSE).await;
+        let entries = u32::try_from(index.saturating_sub(previous)).unwrap_or(u32::MAX);
+        previous = index;
+        sleep((NEWS_PAUSE_PER_ENTRY * entries).clamp(NEWS_PAUSE, NEWS_PAUSE_MAX)).await;
     }
 }

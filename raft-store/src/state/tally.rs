@@ -3,7 +3,7 @@
 //! Both look at the difference between the records before and after a command, which costs what has changed. So no command can
 //! forget to count, and a rollback is judged like an update.
 
-use fabric::extension::{self, Extensible};
+use fabric::extension::Extensible;
 use fabric::model::{Bound, MachineSpec, Name, Publish, Resources};
 use fabric::rpc::Refusal;
 use imbl::OrdMap;
@@ -36,7 +36,7 @@ fn tally(bytes: usize, counts: &[(Bound, u64)]) -> Tally {
 }
 
 fn bytes(record: &impl Extensible) -> usize {
-    extension::encode(record).len()
+    fabric::wire::encoded_len(record) + record.extension_frame().map_or(0, |frame| frame.len())
 }
 
 fn bytes_of_deployment(record: &DeploymentRecord) -> usize {
@@ -79,14 +79,14 @@ fn recounted(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
             (Bound::Addresses, it.interfaces.iter().map(|interface| interface.addresses.len() as u64).sum()),
         ]);
         services: |it| &it.tenant, tally(bytes(it), &[(Bound::Services, 1)]);
-        networks: |it| &it.tenant, tally(fabric::wire::encode(it).len(), &[(Bound::Networks, 1)]);
+        networks: |it| &it.tenant, tally(fabric::wire::encoded_len(it), &[(Bound::Networks, 1)]);
         images: |it| &it.tenant, tally(bytes(it), &[(Bound::Images, 1), (Bound::ImageBytes, it.size_bytes.min(1 << 48))]);
         volumes: |it| &it.tenant, tally(bytes(it), &[(Bound::VolumeCount, (!it.deleted).into())]);
-        secrets: |it| &it.tenant, tally(fabric::wire::encode(&**it).len(), &[(Bound::Secrets, 1)]);
-        certificates: |it| &it.tenant, tally(fabric::wire::encode(&**it).len(), &[(Bound::Certificates, 1)]);
+        secrets: |it| &it.tenant, tally(fabric::wire::encoded_len(&**it), &[(Bound::Secrets, 1)]);
+        certificates: |it| &it.tenant, tally(fabric::wire::encoded_len(&**it), &[(Bound::Certificates, 1)]);
         deployments: |it| &it.key.tenant, tally(bytes_of_deployment(it), &[(Bound::Projects, (!it.versions.is_empty() || it.running().is_some()).into())]);
         domains: |it| &it.tenant, tally(0, &[(Bound::Domains, 1)]);
-        policies: |it| &it.key.tenant, tally(fabric::wire::encode(&**it).len(), &[]);
+        policies: |it| &it.key.tenant, tally(fabric::wire::encoded_len(&**it), &[]);
         members: |it| &it.tenant, tally(0, &[]);
         api_tokens: |it| &it.tenant, tally(0, &[]);
         tenants: |it| &it.parent, tally(0, &[(Bound::Tenants, 1)]);

@@ -51,6 +51,14 @@ pub async fn machine(
     update: &UpdateMachine,
 ) -> Result<Tagged<UpdatedMachine>> {
     let before = backend.machine(&read, tenant, name).await?.item;
+    // A cheaper command, which nodes of all versions know.
+    if let Some(labels) = update.labels.as_ref().filter(|_| update.is_of_labels()) {
+        check::labels(labels)?;
+        let at_once = Vec::from_iter((*labels != before.record.spec.labels).then(|| "labels".to_owned()));
+        let after = backend.update_labels(&write, tenant, name, labels.clone()).await?;
+        let changes = Changes { at_once, ..Changes::default() };
+        return Ok(Tagged::ok(after.record.revision, UpdatedMachine { machine: after.into(), changes }));
+    }
     let had = Machine::from(before.clone()).spec;
     let wanted = update.applied_to(&had).map_err(|error| not_understood(&error))?;
     if wanted.kind != had.kind {
@@ -61,22 +69,13 @@ pub async fn machine(
         ));
     }
     let mut changes = Changes::between(&had, &wanted);
-    let after = match &update.labels {
-        // Nodes of earlier versions know this command, too.
-        Some(labels) if update.is_of_labels() => {
-            check::labels(labels)?;
-            backend.update_labels(&write, tenant, name, labels.clone()).await?
-        }
-        _ => {
-            let pinned = pinned(backend, &read, &before, (&had, &wanted)).await?;
-            let spec = domain(&before, wanted, pinned)?;
-            rights::machine(&write.caller, &before.record.spec.options, &spec.options)?;
-            let (restart, pull, keep_disk) = (!changes.by_restart.is_empty(), update.pull, update.keep_disk);
-            let change = MachineChange { spec, restart, pull, keep_disk };
-            let write = Write { if_revision: write.if_revision.or(Some(before.record.revision)), ..write };
-            backend.update_machine(&write, tenant, name, change).await?
-        }
-    };
+    let pinned = pinned(backend, &read, &before, (&had, &wanted)).await?;
+    let spec = domain(&before, wanted, pinned)?;
+    rights::machine(&write.caller, &before.record.spec.options, &spec.options)?;
+    let (restart, pull, keep_disk) = (!changes.by_restart.is_empty(), update.pull, update.keep_disk);
+    let change = MachineChange { spec, restart, pull, keep_disk };
+    let write = Write { if_revision: write.if_revision.or(Some(before.record.revision)), ..write };
+    let after = backend.update_machine(&write, tenant, name, change).await?;
     if after.record.image != before.record.image {
         if !changes.by_restart.iter().any(|field| field == "image") {
             changes.by_restart.push("image".to_owned());
