@@ -19,7 +19,10 @@ use super::handlers::Shared;
 use super::routes::table;
 
 /// The checked-in OpenAPI document. Its generator is slow to compile, so only a test runs it and compares the result.
-pub static OPENAPI_JSON: &str = include_str!("../../openapi.v1.json");
+pub fn openapi_json() -> String {
+    let compressed: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/openapi.json.gz"));
+    std::io::read_to_string(flate2::bufread::GzDecoder::new(compressed)).expect("the build script compressed text")
+}
 
 /// The part of the OpenAPI document that requests are checked against.
 #[derive(Deserialize)]
@@ -44,7 +47,7 @@ struct Parameter {
 impl Routes for Shared {
     fn query_parameters(method: &Method, path: &str) -> Vec<&'static str> {
         static PARSED: LazyLock<Document> =
-            LazyLock::new(|| serde_json::from_str(OPENAPI_JSON).expect("a test validates the OpenAPI document"));
+            LazyLock::new(|| serde_json::from_str(&openapi_json()).expect("a test validates the OpenAPI document"));
         let method = if *method == Method::HEAD { "get".to_owned() } else { method.as_str().to_lowercase() };
         let operation = PARSED.paths.get(path).and_then(|methods| methods.get(&method));
         let parameters = operation.into_iter().flat_map(|operation| &operation.parameters);
@@ -53,7 +56,8 @@ impl Routes for Shared {
 }
 
 async fn document() -> impl IntoResponse {
-    ([(CONTENT_TYPE, "application/json")], OPENAPI_JSON)
+    static TEXT: LazyLock<String> = LazyLock::new(openapi_json);
+    ([(CONTENT_TYPE, "application/json")], TEXT.as_str())
 }
 
 async fn no_such_path(request: Request) -> Failure {

@@ -193,8 +193,18 @@ fn resume(context: &Arc<Context>) -> std::io::Result<()> {
     reconcile::driver::resume(context)
 }
 
+/// The node's background tasks. They are boxed, so that tokio's task code is compiled once for all of them.
+#[derive(Default)]
+struct Tasks(JoinSet<()>);
+
+impl Tasks {
+    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.0.spawn::<BoxFuture<'static, ()>>(Box::pin(task));
+    }
+}
+
 /// Starts the tasks that count what machines use, keep their logs, and tell sinks.
-fn report(tasks: &mut JoinSet<()>, context: &Arc<Context>, backend: &NodeBackend) {
+fn report(tasks: &mut Tasks, context: &Arc<Context>, backend: &NodeBackend) {
     let (read, readings) = watch::channel(Default::default());
     tasks.spawn(smartnode_backend::history::sample(backend.clone(), read));
     tasks.spawn(usage::counting::run(backend.clone(), readings));
@@ -289,7 +299,7 @@ impl Node {
     /// Starts every task of the node, each with the parts that it uses.
     fn run((context, traffic): (Arc<Context>, Arc<traffic::Context>), starts: &ServerParts, begun: TaskInputs) -> Node {
         let Context { cluster, hosting, lease, seams, .. } = &*context;
-        let (changes, mut tasks) = (watch::Sender::new(0), JoinSet::new());
+        let (changes, mut tasks) = (watch::Sender::new(0), Tasks::default());
         let backend = NodeBackend::new(context.clone(), traffic.clone(), changes.subscribe(), begun.post);
         starts.set(&context, &traffic, &backend);
         tasks.spawn(reconcile::driver::run(context.clone()));
@@ -337,7 +347,7 @@ impl Node {
         tasks.spawn(wiring::fan_in(context.clone(), changes));
         let mut guard = JoinSet::new();
         guard.spawn(guard::run(hosting.runtime.clone(), seams.clock.clone()));
-        Node { context, traffic, backend, tasks, guard }
+        Node { context, traffic, backend, tasks: tasks.0, guard }
     }
 
     /// The node as its admin port uses it.

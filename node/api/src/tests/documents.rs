@@ -2,7 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "compares with a file of the source tree")]
 
 use crate::fake::Served;
-use crate::router::OPENAPI_JSON;
+use crate::router::openapi_json;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../openapi.v1.json");
 /// Set to write the file anew.
@@ -23,14 +23,14 @@ fn the_checked_in_document_is_the_one_that_is_served() {
 
 #[test]
 fn the_document_is_openapi_3_1_and_describes_every_path_once() {
-    let document: serde_json::Value = serde_json::from_str(OPENAPI_JSON).unwrap();
+    let document: serde_json::Value = serde_json::from_str(&openapi_json()).unwrap();
     assert!(document["openapi"].as_str().unwrap().starts_with("3.1"));
     let paths = document["paths"].as_object().unwrap();
     for path in ["/v1/status", "/v1/tenants/{tenant}/machines/{name}", "/v1/operations/{id}", "/v1/events"] {
         assert!(paths.contains_key(path), "{path}");
     }
     // Every reference leads somewhere.
-    let text = OPENAPI_JSON;
+    let text = openapi_json();
     let schemas = document["components"]["schemas"].as_object().unwrap();
     for reference in text.split("#/components/schemas/").skip(1) {
         let name = reference.split('"').next().unwrap();
@@ -42,7 +42,7 @@ fn the_document_is_openapi_3_1_and_describes_every_path_once() {
 async fn it_is_served_and_so_are_the_metrics() {
     let served = Served::new().await;
     let mut root = served.root();
-    assert_eq!(root.get_text("/v1/openapi.json").await.unwrap(), OPENAPI_JSON);
+    assert_eq!(root.get_text("/v1/openapi.json").await.unwrap(), std::fs::read_to_string(FILE).unwrap());
     let metrics = root.get_text("/metrics").await.unwrap();
     assert!(metrics.contains("smartnode_terms 1") && metrics.contains("smartnode_http_answers_total{status=\"200\"}"));
     assert!(metrics.ends_with("# EOF\n"), "{metrics}");
