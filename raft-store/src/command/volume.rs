@@ -154,6 +154,41 @@ pub enum VolumeCommandV1 {
     RestoreKept(Box<RestoreKeptV1>),
     /// Creates a volume whose content no node keeps.
     Mount(Box<MountVolumeV1>),
+    /// Recreates a deleted volume from retained content, with its former id and settings.
+    Undelete(Box<UndeleteV1>),
+    /// Like `Forget`, from a primary that could not retain the content. A node with a copy retains it instead.
+    PassRetention {
+        /// The deleted volume.
+        volume: VolumeId,
+    },
+    /// Records the compose projects that use a volume, or the files that were copied into it.
+    SetOrigin(Box<super::origin::SetOriginV1>),
+    /// Applies to all volumes of a placement group.
+    Group(Box<super::volume_group::GroupCommandV1>),
+    /// The primary reports that its content is damaged, or no longer is.
+    Damaged {
+        /// The volume.
+        volume: VolumeId,
+        /// The primary's epoch.
+        epoch: u64,
+        /// A description of the damage; `None` clears the report.
+        reason: Option<String>,
+        /// Only some blocks are corrupt.
+        is_mountable: bool,
+    },
+    /// Resumes a damaged volume and its placement group from their copies.
+    Repair {
+        /// The volume's tenant.
+        tenant: Name,
+        /// The volume's name.
+        name: Name,
+        /// Keep the damaged content instead.
+        accept_damage: bool,
+        /// A live node with the newest copy.
+        to: Option<NodeId>,
+        /// See [`super::CommandV1`].
+        expected_revision: Option<u64>,
+    },
 }
 /// Current version of a request about a volume.
 pub type VolumeCommand = VolumeCommandV1;
@@ -183,6 +218,28 @@ pub struct RestoreKeptV1 {
 /// Current version of such a request.
 pub type RestoreKept = RestoreKeptV1;
 
+/// The feature level of [`VolumeCommandV1::Undelete`] and [`VolumeCommandV1::PassRetention`].
+pub const UNDELETE_LEVEL: u32 = 5;
+
+/// Fields of [`VolumeCommandV1::Undelete`].
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct UndeleteV1 {
+    /// The retained content, with the deleted volume's id, copy count and sync interval.
+    pub content: RestoreKeptV1,
+    /// The source volume, if a snapshot was deleted.
+    pub snapshot_of: Option<VolumeId>,
+    /// The backup schedule.
+    pub backup: Option<Box<BackupPlan>>,
+    /// The schedule covers the placement group.
+    pub backup_group: bool,
+    /// The members of the group snapshot that it was a part of.
+    pub snapshot_group: Vec<VolumeId>,
+    /// The original creation time, Unix milliseconds.
+    pub created_ms: u64,
+}
+/// Current version of an undelete request.
+pub type Undelete = UndeleteV1;
+
 /// Fields of [`VolumeCommandV1::Mount`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct MountVolumeV1 {
@@ -209,17 +266,23 @@ impl VolumeCommandV1 {
             Restore { .. } => "restore-volume",
             Delete { .. } => "delete-volume",
             Settle { .. } => "settle-volume",
-            Forget { .. } => "forget-volume",
+            Forget { .. } | PassRetention { .. } => "forget-volume",
             Import { .. } => "import-volume",
             Schedule { plan: Some(_), .. } => "schedule-backups",
             Schedule { plan: None, .. } => "end-backups",
             BackedUp { made_ms: Some(_), .. } => "back-up-volume",
             BackedUp { made_ms: None, .. } => "miss-backup",
             LimitTenant { .. } => "create-tenant",
+            SetOrigin(_) => "set-volume-origin",
+            Group(request) => request.action.verb(),
+            Damaged { reason: Some(_), .. } => "report-volume-damage",
+            Damaged { reason: None, .. } => "clear-volume-damage",
+            Repair { accept_damage: true, .. } => "accept-volume-damage",
+            Repair { .. } => "repair-volume",
             Lost { .. } => "lose-volume",
             Resume { .. } => "resume-volume",
             Rehome { .. } => "move-volume",
-            RestoreKept(_) => "restore-kept-volume",
+            RestoreKept(_) | Undelete(_) => "restore-kept-volume",
         }
     }
 
@@ -231,10 +294,15 @@ impl VolumeCommandV1 {
             | Change { tenant, name, .. }
             | Restore { tenant, name, .. }
             | Delete { tenant, name, .. }
+            | Repair { tenant, name, .. }
             | Import { tenant, name, .. }
             | Schedule { tenant, name, .. } => Some((tenant, name)),
+            SetOrigin(request) => Some((&request.tenant, &request.name)),
+            Group(request) => Some((&request.tenant, &request.name)),
             LimitTenant { name, .. } => Some((name, name)),
             RestoreKept(ask) => Some((&ask.tenant, &ask.name)),
+            Undelete(request) => Some((&request.content.tenant, &request.content.name)),
+            Damaged { .. } | PassRetention { .. } => None,
             Mount(ask) => Some((&ask.tenant, &ask.name)),
             Settle { .. } | Forget { .. } | BackedUp { .. } | Lost { .. } | Resume { .. } | Rehome { .. } => None,
         }
@@ -245,7 +313,9 @@ impl VolumeCommandV1 {
         match self {
             VolumeCommandV1::Settle { volume, .. }
             | VolumeCommandV1::Forget { volume }
+            | VolumeCommandV1::PassRetention { volume }
             | VolumeCommandV1::BackedUp { volume, .. }
+            | VolumeCommandV1::Damaged { volume, .. }
             | VolumeCommandV1::Lost { volume, .. }
             | VolumeCommandV1::Resume { volume, .. }
             | VolumeCommandV1::Rehome { volume, .. } => Some(*volume),
@@ -257,6 +327,10 @@ impl VolumeCommandV1 {
     pub fn needs_level(&self) -> u32 {
         match self {
             VolumeCommandV1::Rehome { .. } | VolumeCommandV1::RestoreKept(_) | VolumeCommandV1::Mount(_) => 4,
+            VolumeCommandV1::Undelete(_) | VolumeCommandV1::PassRetention { .. } => UNDELETE_LEVEL,
+            VolumeCommandV1::SetOrigin(_) => 5,
+            VolumeCommandV1::Group(_) => 5,
+            VolumeCommandV1::Damaged { .. } | VolumeCommandV1::Repair { .. } => fabric::model::VOLUME_DAMAGE_LEVEL,
             _ => 3,
         }
     }

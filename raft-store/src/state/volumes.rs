@@ -8,10 +8,15 @@
 //! Volumes need feature level 3. Machines without volumes are treated as before at every level.
 
 pub(super) mod backups;
+mod damage;
+mod deletion;
+mod group;
 mod homes;
+pub(super) mod impact;
 mod last;
 mod lost;
 mod outside;
+mod restore;
 
 use std::collections::BTreeSet;
 
@@ -22,6 +27,7 @@ use fabric::model::{
 };
 use fabric::rpc::Refusal;
 
+use self::deletion::Retention;
 use super::groups::good_copies;
 use super::placing::{not_settled, unsettled};
 use super::{Company, State, check_name, check_revision, words};
@@ -30,6 +36,8 @@ use crate::command::{Outcome, VolumeCommand};
 
 /// Most volumes, including snapshots.
 const VOLUMES_MAX: usize = 20_000;
+/// From this feature level on, a machine's new volumes get as many copies as its disk.
+const INHERITED_COPIES_LEVEL: u32 = 5;
 
 /// The nodes that hold any part of a volume, according to the ledger.
 fn holders(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
@@ -253,7 +261,16 @@ impl State {
             }
         }
         self.check_count(new.len())?;
-        self.check_space(tenant, 0, VOLUME_BYTES * new.len() as u64)
+        let (copies, _) = self.inherited_copies(tenant, spec);
+        self.check_space(tenant, 0, space(VOLUME_BYTES, copies) * new.len() as u64)
+    }
+
+    /// Copy count and sync interval for a machine's new volumes. They match its disk, because one volume without a copy
+    /// would prevent the failover.
+    fn inherited_copies(&self, tenant: &Name, spec: &MachineSpec) -> (u32, u64) {
+        let disk = spec.options.disk().and_then(|mount| self.volume_by_name(tenant, &mount.volume()?));
+        disk.filter(|_| self.settings.feature_level >= INHERITED_COPIES_LEVEL)
+            .map_or((0, VOLUME_EVERY_MS), |disk| (disk.copies_wanted, disk.every_ms))
     }
 
     /// The same for a machine that gets another spec.
@@ -293,7 +310,7 @@ impl State {
             let mut id = VolumeId::default();
             id.0.copy_from_slice(&hash.finalize().as_bytes()[..16]);
             let key = (id, tenant.clone(), name);
-            self.put_volume(VolumeRecord::new(key, VOLUME_BYTES, (0, VOLUME_EVERY_MS), self.now_ms()));
+            self.put_volume(VolumeRecord::new(key, VOLUME_BYTES, self.inherited_copies(tenant, spec), self.now_ms()));
         }
     }
 
@@ -320,7 +337,8 @@ impl State {
         let brought: Vec<VolumeRecord> = brought.cloned().collect();
         let since_ms = self.now_ms();
         for volume in brought {
-            self.put_volume(VolumeRecord { home: Some(next_home(volume.home, node, since_ms)), ..volume });
+            let home = next_home(restore::failover_home(&volume), node, since_ms);
+            self.put_volume(VolumeRecord { home: Some(home), ..volume });
         }
     }
 
@@ -371,6 +389,12 @@ impl State {
             VolumeCommand::BackedUp { volume, epoch, made_ms, problem } => {
                 self.note_backup(actor, (*volume, *epoch), *made_ms, problem.as_deref())
             }
+            VolumeCommand::Damaged { volume, epoch, reason, is_mountable } => {
+                self.report_damage(actor, (*volume, *epoch), reason.as_deref(), *is_mountable)
+            }
+            VolumeCommand::Repair { tenant, name, accept_damage, to, expected_revision } => {
+                self.repair_volume((tenant, name), *accept_damage, *to, *expected_revision)
+            }
             VolumeCommand::Lost { volume, epoch } => self.lose_content(actor, *volume, *epoch),
             VolumeCommand::Resume { volume, epoch, .. } => {
                 let revision = self.volume_at_home(actor, *volume, *epoch)?.revision;
@@ -378,18 +402,12 @@ impl State {
             }
             VolumeCommand::Rehome { volume, epoch, to } => self.rehome_volume(actor, (*volume, *epoch), *to),
             VolumeCommand::RestoreKept(ask) => self.restore_kept(ask),
+            VolumeCommand::SetOrigin(request) => self.set_origin(request),
+            VolumeCommand::Group(request) => self.volume_group(request),
             VolumeCommand::Mount(ask) => self.mount_volume(ask),
-            VolumeCommand::Forget { volume } => {
-                let Some(volume) = self.volumes.get(volume) else { return Ok(Outcome::Removed) };
-                if !volume.deleted {
-                    return Err(refused(codes::IN_USE, &volume.name, format!("volume {} is not deleted", volume.name)));
-                }
-                let left = without(volume.clone(), actor);
-                if left != *volume {
-                    self.keep_volume(left);
-                }
-                Ok(Outcome::Removed)
-            }
+            VolumeCommand::Forget { volume } => self.release_deleted(actor, *volume, Retention::Done),
+            VolumeCommand::PassRetention { volume } => self.release_deleted(actor, *volume, Retention::Failed),
+            VolumeCommand::Undelete(request) => self.undelete_volume(request),
         }
     }
 
@@ -415,14 +433,18 @@ impl State {
 
     /// Checks that a volume with this name can be created.
     fn check_new(&self, id: VolumeId, (tenant, name): (&Name, &Name), copies: u32) -> Result<(), Refusal> {
+        self.check_available((tenant, name), self.volumes.contains_key(&id))?;
+        self.check_copies(copies)
+    }
+
+    fn check_available(&self, (tenant, name): (&Name, &Name), is_id_taken: bool) -> Result<(), Refusal> {
         check_name("name", name)?;
         self.tenant_of(tenant)?;
-        if self.volume_by_name(tenant, name).is_some() || self.volumes.contains_key(&id) {
+        if self.volume_by_name(tenant, name).is_some() || is_id_taken {
             return Err(refused(codes::EXISTS, name, format!("tenant {tenant} has a volume {name} already"))
                 .hint("choose another name, or delete that one first"));
         }
-        self.check_count(1)?;
-        self.check_copies(copies)
+        self.check_count(1)
     }
 
     fn create_volume(&mut self, command: &VolumeCommand) -> Result<Outcome, Refusal> {
@@ -451,6 +473,10 @@ impl State {
             let words = format!("the content of volume {} is not there yet", source.name);
             return Err(refused(codes::IN_USE, &source.name, words).hint("try again when it is: smartnode volume list"));
         }
+        if source.damage().is_some() {
+            return Err(refused(codes::IN_USE, &source.name, format!("volume {} is damaged", source.name))
+                .hint(format!("smartnode volume repair {}", source.name)));
+        }
         let begins = Beginning::Volume(source.id);
         Ok(Some(VolumeHome { epoch: 1, begins, from: None, settled: false, since_ms: self.now_ms(), ..home }))
     }
@@ -475,55 +501,6 @@ impl State {
         }
         self.put_volume(changed);
         Ok(Outcome::Done { revision: self.revision() })
-    }
-
-    fn restore_volume(
-        &mut self,
-        (tenant, name): (&Name, &Name),
-        from: &Name,
-        expected: Option<u64>,
-    ) -> Result<Outcome, Refusal> {
-        let volume = self.volume_named(tenant, name, expected)?;
-        let snapshot = self.volume_named(tenant, from, None)?;
-        let refuse = |code, words: String, hint: String| Err(refused(code, name, words).hint(hint));
-        if snapshot.snapshot_of != Some(volume.id) {
-            return refuse(
-                codes::INVALID,
-                format!("{from} is no snapshot of volume {name}"),
-                "smartnode snapshot list".into(),
-            );
-        }
-        if let Some(user) = self.users_of(volume).iter().find(|user| user.desired == Desired::Running) {
-            let hint = format!("stop it first: smartnode machine stop {}", user.name);
-            return refuse(codes::IN_USE, format!("machine {} uses the volume {name}", user.name), hint);
-        }
-        let (home, there) = (volume.home, self.copied_at(snapshot)?);
-        let (Some(home), Some(there)) = (home.filter(|home| home.settled), there) else {
-            return refuse(codes::IN_USE, format!("volume {name} has not settled"), "try again in a moment".into());
-        };
-        if home.node != there.node {
-            let (one, other) = (self.name_of(home.node), self.name_of(there.node));
-            let words = format!("volume {name} is on {one}, and its snapshot on {other}");
-            return refuse(codes::IN_USE, words, format!("use a clone of it there: smartnode volume clone {from} NEW"));
-        }
-        let home = VolumeHome { epoch: home.epoch + 1, ..there };
-        let restored = VolumeRecord { home: Some(home), copies: Vec::new(), ..volume.clone() };
-        self.put_volume(restored);
-        Ok(Outcome::Done { revision: self.revision() })
-    }
-
-    fn delete_volume(&mut self, tenant: &Name, name: &Name, expected: Option<u64>) -> Result<Outcome, Refusal> {
-        let volume = self.volume_named(tenant, name, expected)?;
-        if let Some(user) = self.users_of(volume).first() {
-            return Err(refused(codes::IN_USE, name, format!("machine {} uses the volume {name}", user.name))
-                .hint(self.how_to_delete(user)));
-        }
-        self.check_unread(volume)?;
-        let mut gone = VolumeRecord { deleted: true, home: self.last_home(volume), ..volume.clone() };
-        let lost: Vec<NodeId> = holders(&gone).filter(|node| !self.nodes.contains_key(node)).collect();
-        lost.into_iter().for_each(|node| gone = without(gone.clone(), node));
-        self.keep_volume(gone);
-        Ok(Outcome::Removed)
     }
 
     /// The volume, if the reporting node is its home in this epoch.
@@ -561,6 +538,9 @@ impl State {
 
     /// Stores a changed record. A deleted volume is removed once no node holds any part of it.
     fn keep_volume(&mut self, volume: VolumeRecord) {
+        if volume.deleted {
+            self.volume_origins.remove(&volume.id);
+        }
         if volume.deleted && holders(&volume).next().is_none() {
             self.drop_volume(volume.id);
         } else {

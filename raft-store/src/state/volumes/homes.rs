@@ -6,6 +6,7 @@ use fabric::model::{Beginning, Desired, MachineRecord, Role, VolumeHome, VolumeR
 use fabric::rpc::Refusal;
 
 use super::super::{State, check_revision};
+use super::restore::failover_home;
 use super::{good_copies, next_home, refused, space};
 use crate::codes;
 use crate::command::{Outcome, RestoreKept};
@@ -45,6 +46,9 @@ impl State {
             let words = format!("{} has no good copy of volume {}", self.name_of(to), volume.name);
             return Err(refused(codes::IN_USE, &volume.name, words));
         }
+        if has_all && self.settings.feature_level >= crate::state::eligibility::ELIGIBILITY_LEVEL {
+            self.check_volume_node(&volume.tenant, to)?;
+        }
         if let Some(user) = self.held_by(volume) {
             let words = format!("machine {} uses the volume {}, which goes where it goes", user.name, volume.name);
             return Err(refused(codes::IN_USE, &volume.name, words).hint(format!(
@@ -54,7 +58,7 @@ impl State {
             )));
         }
         self.check_unread(volume)?;
-        let moved = VolumeRecord { home: Some(next_home(Some(home), to, self.now_ms())), ..volume.clone() };
+        let moved = VolumeRecord { home: Some(next_home(failover_home(volume), to, self.now_ms())), ..volume.clone() };
         self.put_volume(moved);
         Ok(Outcome::Done { revision: self.revision() })
     }
@@ -83,7 +87,12 @@ impl State {
             self.check_space(tenant, before, after)?;
         }
         let epoch = volume.home.map_or(0, |home| home.epoch) + 1;
-        let restored = VolumeRecord { size_bytes, home: Some(home(epoch)), copies: Vec::new(), ..volume.clone() };
+        let restored = VolumeRecord {
+            size_bytes,
+            home: Some(home(epoch)),
+            copies: self.fallback_copies(volume),
+            ..volume.clone()
+        };
         self.put_volume(restored);
         Ok(Outcome::Done { revision: self.revision() })
     }

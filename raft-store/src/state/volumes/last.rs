@@ -11,6 +11,7 @@ use fabric::model::{Beginning, NodeRecord, VolumeHome, VolumeRecord};
 use fabric::rpc::Refusal;
 
 use super::super::State;
+use super::deletion::Retention;
 use super::good_copies;
 use crate::codes;
 use crate::command::Command;
@@ -43,7 +44,8 @@ impl State {
     /// The nodes of the cluster with a good copy of a volume, including its home; none when it has no content.
     pub fn good_nodes(&self, volume: &VolumeRecord) -> BTreeSet<NodeId> {
         let Some(home) = volume.home.filter(|_| has_content(volume)) else { return BTreeSet::new() };
-        let at_home = Some(home.node).filter(|_| !home.lost);
+        let is_superseded = volume.damage().is_some() && !self.standby_nodes(volume).is_empty();
+        let at_home = Some(home.node).filter(|_| !home.lost && !is_superseded);
         at_home.into_iter().chain(good_copies(volume, home)).filter(|node| self.nodes.contains_key(node)).collect()
     }
 
@@ -95,7 +97,7 @@ impl State {
     pub(in crate::state) fn lose_volumes(&mut self, node: NodeId) {
         let (there, is_told) = (self.volumes_on(node).cloned(), self.settings.feature_level >= LAST_COPY_LEVEL);
         for volume in there.collect::<Vec<_>>() {
-            let left = super::without(volume.clone(), node);
+            let left = self.without_holder(&volume, node, Retention::Failed);
             // The revision marks volumes that were lost in this entry.
             if left != volume || (is_told && self.is_lost(&left)) {
                 self.keep_volume(left);

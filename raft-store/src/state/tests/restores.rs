@@ -1,0 +1,170 @@
+//! Restores, deletions and undeletes keep a volume's protection.
+
+use super::*;
+use crate::command::Undelete;
+
+const DATA: VolumeId = VolumeId([1; 16]);
+const SNAPSHOT: VolumeId = VolumeId([2; 16]);
+
+fn command(request: VolumeCommand) -> Command {
+    Command::Volume(Box::new(request))
+}
+
+fn mounting(mounts: &[&str]) -> MachineSpec {
+    let volumes = mounts.iter().map(|mount| (*mount).to_owned()).collect();
+    MachineSpec { options: MachineOptions { volumes, ..MachineOptions::default() }, ..spec(GIB) }
+}
+
+fn home(world: &World) -> VolumeHome {
+    world.state.volumes[&DATA].home.unwrap()
+}
+
+fn settle(volume: VolumeId, epoch: u64, copies: &[u8]) -> Command {
+    command(VolumeCommand::Settle { volume, epoch, copies: copies.iter().copied().map(node_id).collect() })
+}
+
+/// Node 2 has the volume `data` and its snapshot `before`. Node 3 has a copy of `data`.
+fn protected(level: u32) -> World {
+    let mut world = World::new();
+    world.ok(Command::SetFeatureLevel { level });
+    let (tenant, size_bytes, every_ms) = (name("default"), GIB, 5_000);
+    let import =
+        VolumeCommand::Import { id: DATA, tenant: tenant.clone(), name: name("data"), size_bytes, copies: 1, every_ms };
+    world.ok_from(2, command(import));
+    world.ok_from(2, settle(DATA, 1, &[3]));
+    let (of, name) = (Some(name("data")), name("before"));
+    world.ok(command(VolumeCommand::Create {
+        id: SNAPSHOT,
+        tenant,
+        name,
+        size_bytes,
+        copies: 0,
+        every_ms,
+        of,
+        snapshot: true,
+    }));
+    world.ok_from(2, settle(SNAPSHOT, 1, &[]));
+    world
+}
+
+fn restore() -> Command {
+    let (tenant, name, from) = (name("default"), name("data"), name("before"));
+    command(VolumeCommand::Restore { tenant, name, from, expected_revision: None })
+}
+
+fn delete() -> Command {
+    command(VolumeCommand::Delete { tenant: name("default"), name: name("data"), expected_revision: None })
+}
+
+fn retained(copies: u32) -> RestoreKept {
+    RestoreKept {
+        tenant: name("default"),
+        name: name("data"),
+        node: node_id(2),
+        kept: VolumeId([77; 16]),
+        size_bytes: GIB,
+        id: DATA,
+        copies,
+        every_ms: 5_000,
+        expected_revision: None,
+    }
+}
+
+fn undelete(copies: u32) -> Command {
+    command(VolumeCommand::Undelete(Box::new(Undelete {
+        content: retained(copies),
+        snapshot_of: None,
+        backup_group: false,
+        snapshot_group: Vec::new(),
+        backup: Some(Box::new(backup_plan("s3://b"))),
+        created_ms: 7,
+    })))
+}
+
+#[test]
+fn a_copy_survives_the_loss_of_the_primary_during_a_restore() {
+    for request in [restore(), command(VolumeCommand::RestoreKept(Box::new(retained(0))))] {
+        let mut world = protected(5);
+        world.ok(request);
+        world.ok(remove(2, true));
+        assert!(!world.state.is_lost(&world.state.volumes[&DATA]));
+        world.create(1, mounting(&["data:/srv"]));
+        assert!(matches!(world.place(1, &[1, 3]), PlaceResult::Placed { node, .. } if node == node_id(3)));
+        assert_eq!((home(&world).epoch, home(&world).begins), (3, Beginning::Epoch(1)));
+    }
+}
+
+#[test]
+fn old_copies_expire_when_a_restore_finishes_or_at_once_below_level_5() {
+    let mut world = protected(5);
+    world.ok(restore());
+    world.ok_from(2, settle(DATA, 2, &[]));
+    assert_eq!(world.state.volumes[&DATA].copies, []);
+    let mut world = protected(4);
+    world.ok(restore());
+    assert_eq!(world.state.volumes[&DATA].copies, []);
+}
+
+#[test]
+fn a_copy_retains_a_deleted_volume_if_the_primary_cannot() {
+    for (node, request, successor) in [
+        (2, command(VolumeCommand::Forget { volume: DATA }), None),
+        (2, command(VolumeCommand::PassRetention { volume: DATA }), Some(node_id(3))),
+        (1, remove(2, true), Some(node_id(3))),
+    ] {
+        let mut world = protected(5);
+        world.ok(delete());
+        world.ok_from(node, request);
+        assert_eq!(world.state.volumes[&DATA].home.map(|home| home.node), successor);
+        world.ok_from(3, command(VolumeCommand::PassRetention { volume: DATA }));
+        assert!(!world.state.volumes.contains_key(&DATA));
+    }
+}
+
+#[test]
+fn a_former_primary_retains_a_volume_deleted_during_a_failover() {
+    let mut world = protected(5);
+    world.ok(command(VolumeCommand::Rehome { volume: DATA, epoch: 1, to: node_id(3) }));
+    world.ok(delete());
+    world.ok_from(3, command(VolumeCommand::Forget { volume: DATA }));
+    assert_eq!(home(&world).node, node_id(2));
+}
+
+#[test]
+fn an_undelete_restores_the_schedule_the_snapshots_and_the_copies_that_fit() {
+    let mut world = protected(5);
+    assert_eq!(world.no(undelete(1)), codes::EXISTS);
+    world.ok(delete());
+    world.ok(undelete(4));
+    let (volume, epoch) = (&world.state.volumes[&DATA], home(&world).epoch);
+    assert_eq!(volume.copies_wanted as usize, world.state.nodes.len() - 1);
+    assert!(volume.backup.is_some() && volume.copies.is_empty() && epoch > 1);
+    assert_eq!(world.no_from(3, command(VolumeCommand::Forget { volume: DATA })), codes::IN_USE);
+    world.ok_from(2, settle(DATA, epoch, &[]));
+    world.ok(restore());
+}
+
+#[test]
+fn new_volumes_inherit_the_copies_of_the_disk() {
+    for (level, first, expected) in
+        [(5, "data:/", (1, 5_000)), (5, "data:/srv", (0, 10_000)), (4, "data:/", (0, 10_000))]
+    {
+        let mut world = protected(level);
+        world.create(1, mounting(&[first, "wal:/wal"]));
+        let wal = world.state.volume_by_name(&name("default"), &name("wal")).unwrap();
+        assert_eq!((wal.copies_wanted, wal.every_ms), expected);
+    }
+}
+
+#[test]
+fn the_impact_of_a_removal_considers_all_removed_nodes_together() {
+    let mut world = protected(5);
+    world.run(1, mounting(&["data:/srv"]), 2);
+    world.run(2, spec(GIB), 2);
+    let one = world.state.removal_impact(&[node_id(2)].into());
+    assert!(one.lost_volumes.iter().eq(["default/before"]), "{one:?}");
+    assert!(one.reverted_volumes.iter().eq(["default/data"]) && one.blocked_machines.is_empty(), "{one:?}");
+    let both = world.state.removal_impact(&[node_id(2), node_id(3)].into());
+    assert!(both.lost_volumes.iter().eq(["default/before", "default/data"]), "{both:?}");
+    assert!(both.blocked_machines.iter().eq(["default/m1"]), "{both:?}");
+}

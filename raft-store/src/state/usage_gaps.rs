@@ -1,0 +1,31 @@
+//! Hours whose usage records were lost when the cluster was restored from a backup.
+
+use std::collections::BTreeMap;
+
+use fabric::model::month_of;
+
+const HOUR_MS: u64 = 3_600_000;
+/// Gaps are recorded this far back, which covers all months that have usage reports.
+const HISTORY_HOURS: u64 = 2 * 366 * 24;
+
+/// Adds the hours from a backup to its restore, by month. Nodes report usage hourly, so the backup's own hour counts.
+pub(crate) fn record(gaps: &mut BTreeMap<u32, u32>, backup_ms: u64, now_ms: u64) {
+    let last = now_ms / HOUR_MS;
+    let oldest = last.saturating_sub(HISTORY_HOURS);
+    gaps.retain(|month, _| *month >= month_of(oldest * HOUR_MS));
+    for hour in (backup_ms / HOUR_MS).clamp(oldest, last)..=last {
+        *gaps.entry(month_of(hour * HOUR_MS)).or_default() += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gap_is_split_between_months() {
+        let (mut gaps, february_ms) = (BTreeMap::new(), 31 * 24 * HOUR_MS);
+        record(&mut gaps, february_ms - HOUR_MS - 1, february_ms + 1);
+        assert_eq!(gaps, BTreeMap::from([(197_001, 2), (197_002, 1)]));
+    }
+}

@@ -1,0 +1,107 @@
+//! Deletion and undeletion of volumes.
+//!
+//! The primary of a deleted volume retains its content, and the copies stay as long as the record names a primary. If
+//! the primary cannot retain the content, another node with a copy takes its role.
+
+use fabric::ids::{NodeId, VolumeId};
+use fabric::model::{Beginning, Name, VolumeHome, VolumeRecord, check_backup, check_volume};
+use fabric::rpc::Refusal;
+
+use super::super::State;
+use super::{holders, refused, space, without};
+use crate::codes;
+use crate::command::{Outcome, UNDELETE_LEVEL, Undelete};
+
+/// Whether a node has retained a usable content of a deleted volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Retention {
+    Done,
+    Failed,
+}
+
+impl State {
+    pub(super) fn delete_volume(
+        &mut self,
+        tenant: &Name,
+        name: &Name,
+        expected: Option<u64>,
+    ) -> Result<Outcome, Refusal> {
+        let volume = self.volume_named(tenant, name, expected)?;
+        if let Some(user) = self.users_of(volume).first() {
+            return Err(refused(codes::IN_USE, name, format!("machine {} uses the volume {name}", user.name))
+                .hint(self.how_to_delete(user)));
+        }
+        self.check_unread(volume)?;
+        let mut gone = VolumeRecord { deleted: true, home: self.last_home(volume), ..volume.clone() };
+        let lost: Vec<NodeId> = holders(&gone).filter(|node| !self.nodes.contains_key(node)).collect();
+        lost.into_iter().for_each(|node| gone = without(gone.clone(), node));
+        self.keep_volume(gone);
+        Ok(Outcome::Removed)
+    }
+
+    /// Records that a node no longer stores a deleted volume, except as retained content.
+    pub(super) fn release_deleted(
+        &mut self,
+        node: NodeId,
+        id: VolumeId,
+        retention: Retention,
+    ) -> Result<Outcome, Refusal> {
+        let Some(volume) = self.volumes.get(&id) else { return Ok(Outcome::Removed) };
+        if !volume.deleted {
+            return Err(refused(codes::IN_USE, &volume.name, format!("volume {} is not deleted", volume.name)));
+        }
+        let remaining = self.without_holder(volume, node, retention);
+        if remaining != *volume {
+            self.keep_volume(remaining);
+        }
+        Ok(Outcome::Removed)
+    }
+
+    /// Removes a node from a volume's record, and picks the next node to retain a deleted volume if one is needed.
+    pub(super) fn without_holder(&self, volume: &VolumeRecord, node: NodeId, retention: Retention) -> VolumeRecord {
+        let mut remaining = without(volume.clone(), node);
+        if let (Some(home), None) = (volume.home, remaining.home)
+            && self.settings.feature_level >= UNDELETE_LEVEL
+        {
+            // A former primary may have newer writes than any copy, so it always retains its content.
+            let former = home.from.filter(|former| *former != node);
+            let copy = remaining.copies.first().filter(|_| retention == Retention::Failed).map(|copy| copy.node);
+            remaining.home = former.or(copy).map(|node| VolumeHome { node, from: None, lost: false, ..home });
+        }
+        remaining
+    }
+
+    /// Recreates a deleted volume under its old id, to which its snapshots, backups and sealed credentials refer.
+    pub(super) fn undelete_volume(&mut self, request: &Undelete) -> Result<Outcome, Refusal> {
+        let Undelete { content, snapshot_of, backup, .. } = request;
+        let (tenant, name, size_bytes) = (&content.tenant, &content.name, content.size_bytes);
+        self.node_of(content.node)?;
+        // The deleted record still exists while one of its nodes is down.
+        let is_taken = self.volumes.get(&content.id).is_some_and(|old| !old.deleted || old.tenant != *tenant);
+        self.check_available((tenant, name), is_taken)?;
+        check_volume(size_bytes, content.copies, content.every_ms)?;
+        backup.as_deref().map(check_backup).transpose()?;
+        self.check_space(tenant, 0, size_bytes)?;
+        // A smaller quota or cluster must not make the data unrecoverable.
+        let fits = |copies: &u32| {
+            self.check_copies(*copies).is_ok() && self.check_space(tenant, 0, space(size_bytes, *copies)).is_ok()
+        };
+        let copies = (1..=content.copies).rev().find(fits).unwrap_or(0);
+        let home = VolumeHome {
+            node: content.node,
+            // An entry raises an epoch by at most one, so this exceeds the epoch of any leftover copy.
+            epoch: self.revision(),
+            begins: Beginning::Volume(content.kept),
+            from: None,
+            settled: false,
+            lost: false,
+            since_ms: self.now_ms(),
+        };
+        let key = (content.id, tenant.clone(), name.clone());
+        let mut volume = VolumeRecord::new(key, size_bytes, (copies, content.every_ms), request.created_ms);
+        volume.options.backup_group = request.backup_group;
+        volume.options.snapshot_group.clone_from(&request.snapshot_group);
+        self.put_volume(VolumeRecord { home: Some(home), snapshot_of: *snapshot_of, backup: backup.clone(), ..volume });
+        Ok(Outcome::Done { revision: self.revision() })
+    }
+}

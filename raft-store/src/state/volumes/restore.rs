@@ -1,0 +1,82 @@
+//! Snapshot restores, and the copies that protect a volume during any restore.
+//!
+//! Until the primary reports the restored content as complete, the copies of the previous epoch stay valid. A failover
+//! to one of them cancels the restore. No writes are lost, since machines do not start during a restore.
+
+use fabric::model::{Beginning, Desired, Name, VolumeCopy, VolumeHome, VolumeRecord};
+use fabric::rpc::Refusal;
+
+use super::super::State;
+use super::refused;
+use crate::codes;
+use crate::command::Outcome;
+
+/// From this feature level on, copies stay valid during a restore.
+const FALLBACK_LEVEL: u32 = 5;
+
+/// The primary record from which the next one is derived. An unfinished restore falls back to its copies' epoch.
+pub(super) fn failover_home(volume: &VolumeRecord) -> Option<VolumeHome> {
+    let home = volume.home?;
+    let fallback = volume.copies.first().filter(|_| !home.settled && matches!(home.begins, Beginning::Volume(_)));
+    Some(fallback.map_or(home, |copy| VolumeHome { begins: Beginning::Epoch(copy.epoch), ..home }))
+}
+
+impl State {
+    /// The copies that stay valid while the volume's content is replaced.
+    pub(super) fn fallback_copies(&self, volume: &VolumeRecord) -> Vec<VolumeCopy> {
+        let applies = self.settings.feature_level >= FALLBACK_LEVEL && volume.home.is_some_and(|home| home.settled);
+        if applies { volume.copies.clone() } else { Vec::new() }
+    }
+
+    /// Validates a snapshot restore, except that the snapshot may be on another node. Returns the volume's current
+    /// primary and the primary that would read the snapshot.
+    ///
+    /// # Errors
+    /// If the snapshot belongs to another volume, the volume is in use, or either is incomplete.
+    pub fn check_restore(
+        &self,
+        (tenant, name): (&Name, &Name),
+        from: &Name,
+        expected: Option<u64>,
+    ) -> Result<(VolumeHome, VolumeHome), Refusal> {
+        let volume = self.volume_named(tenant, name, expected)?;
+        let snapshot = self.volume_named(tenant, from, None)?;
+        let refuse = |code, words: String, hint: String| Err(refused(code, name, words).hint(hint));
+        if snapshot.snapshot_of != Some(volume.id) {
+            return refuse(
+                codes::INVALID,
+                format!("{from} is no snapshot of volume {name}"),
+                "smartnode snapshot list".into(),
+            );
+        }
+        if let Some(user) = self.users_of(volume).iter().find(|user| user.desired == Desired::Running) {
+            let hint = format!("stop it first: smartnode machine stop {}", user.name);
+            return refuse(codes::IN_USE, format!("machine {} uses the volume {name}", user.name), hint);
+        }
+        let (home, there) = (volume.home, self.copied_at(snapshot)?);
+        let (Some(home), Some(there)) = (home.filter(|home| home.settled), there) else {
+            return refuse(codes::IN_USE, format!("volume {name} has not settled"), "try again in a moment".into());
+        };
+        Ok((home, there))
+    }
+
+    pub(super) fn restore_volume(
+        &mut self,
+        (tenant, name): (&Name, &Name),
+        from: &Name,
+        expected: Option<u64>,
+    ) -> Result<Outcome, Refusal> {
+        let (home, source) = self.check_restore((tenant, name), from, expected)?;
+        if home.node != source.node {
+            let (one, other) = (self.name_of(home.node), self.name_of(source.node));
+            let message = format!("volume {name} is on {one}, and its snapshot on {other}");
+            return Err(refused(codes::IN_USE, name, message)
+                .hint(format!("use a clone of it there: smartnode volume clone {from} NEW")));
+        }
+        let volume = self.volume_named(tenant, name, None)?;
+        let home = VolumeHome { epoch: home.epoch + 1, ..source };
+        let restored = VolumeRecord { home: Some(home), copies: self.fallback_copies(volume), ..volume.clone() };
+        self.put_volume(restored);
+        Ok(Outcome::Done { revision: self.revision() })
+    }
+}
