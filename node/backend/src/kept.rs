@@ -14,7 +14,8 @@ use fabric::seams::draw;
 use fabric::wire;
 use futures_util::future::join_all;
 use raft_store::codes;
-use raft_store::command::{Command, RestoreKept, VolumeCommand};
+use raft_store::command::{Command, RestoreKept, UNDELETE_LEVEL, Undelete, VolumeCommand};
+use raft_store::state::State;
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::KeptVolume;
@@ -23,7 +24,7 @@ use smartnode_machines::context::Context;
 use smartnode_machines::moving::driver::move_machine;
 use smartnode_machines::operations::{Progress, Request};
 use smartnode_machines::volumes::carry::{self, carry};
-use smartnode_machines::volumes::kept::{self, ADOPTED, KEPT, KeptAnswerV1, REMOVE_KEPT, RemoveKeptAskV1};
+use smartnode_machines::volumes::kept::{self, ADOPTED, DELETED, KEPT, KeptAnswerV1, REMOVE_KEPT, RemoveKeptAskV1};
 use smartnode_machines::volumes::leaving;
 use smartnode_member::liveness::liveness;
 use smartnode_storage::volumes::Kept;
@@ -31,7 +32,7 @@ use smartnode_storage::volumes::Kept;
 use super::{NodeBackend, views};
 
 /// Time-out for the nodes' answers to a request for all kept contents.
-const DEADLINE: Duration = Duration::from_secs(1);
+const DEADLINE: Duration = Duration::from_secs(2);
 
 /// A kept content of a volume, and the node that has it.
 #[derive(Debug, Clone)]
@@ -76,7 +77,7 @@ impl NodeBackend {
 
     async fn ask_for_kept(&self, node: NodeId) -> Option<Vec<Kept>> {
         if node == self.cluster.me {
-            return self.hosting.volumes.kept().await.ok();
+            return kept::list(&self.context).await.ok();
         }
         // A dead node would only delay the answer until the deadline.
         if liveness(&self.cluster, node).0 == Liveness::Down {
@@ -97,8 +98,9 @@ impl NodeBackend {
 
     fn show_kept(&self, found: &ContentOnNode) -> KeptVolume {
         let ContentOnNode { node, kept } = found;
-        let (whose, until_ms) = (self.whose(kept), kept.aside.since_ms + QUARANTINE.as_millis() as u64);
-        let is_there = |state: &raft_store::state::State| state.volumes.get(&kept.volume).is_some_and(|it| !it.deleted);
+        let (whose, until_ms) =
+            (self.whose(kept), self.cluster.ledger.time_of(kept.aside.since_ms) + QUARANTINE.as_millis() as u64);
+        let is_there = |state: &State| state.volumes.get(&kept.volume).is_some_and(|it| !it.deleted);
         KeptVolume {
             id: found.id(),
             volume: whose.as_ref().map_or_else(|| kept.volume.to_string(), |(_, name)| name.to_string()),
@@ -107,10 +109,10 @@ impl NodeBackend {
             tenant: whose.map(|(tenant, _)| tenant.to_string()),
             node: self.cluster.node_name(*node),
             reason: kept.aside.why.clone(),
-            as_of_ms: kept.as_of_ms,
+            as_of_ms: self.cluster.ledger.time_of(kept.as_of_ms),
             size_bytes: kept.size_bytes,
             used_bytes: kept.bytes,
-            since_ms: kept.aside.since_ms,
+            since_ms: self.cluster.ledger.time_of(kept.aside.since_ms),
             until_ms,
         }
     }
@@ -127,6 +129,28 @@ impl NodeBackend {
                 format!("it may be on {}, from where no answer came: smartnode volume kept list", silent.join(", "))
             }
         }))
+    }
+
+    /// The last record of the deleted volume to which this content belonged, if a node saved one.
+    async fn deleted_record(&self, caller: &Caller, found: &ContentOnNode) -> Result<Option<VolumeRecord>> {
+        let id = found.kept.volume;
+        let (record, level) =
+            self.cluster.ledger.read(|state| (state.volumes.get(&id).cloned(), state.settings.feature_level));
+        if level < UNDELETE_LEVEL {
+            return Ok(None);
+        }
+        if let Some(record) = record {
+            return Ok(record.deleted.then_some(record));
+        }
+        let mut source = found.clone();
+        if found.kept.aside.why != DELETED {
+            // Content retained before the deletion has no record of its own.
+            let (all, _) = self.find_kept(caller).await;
+            let deleted = all.into_iter().filter(|other| other.kept.volume == id && other.kept.aside.why == DELETED);
+            source = deleted.max_by_key(|other| other.kept.aside.since_ms).unwrap_or(source);
+        }
+        let saved = kept::saved_record(&self.context, source.node, source.kept.aside.id).await?;
+        Ok(saved.filter(|record| record.id == id))
     }
 
     /// The volume that is to get a kept content: the one that had it, by its present name, or a new one.
@@ -182,16 +206,61 @@ async fn bring(
     moved
 }
 
+/// The volume to which retained content belonged.
+struct Origin {
+    id: VolumeId,
+    /// Present if the volume is to be undeleted.
+    deleted: Option<VolumeRecord>,
+}
+
+impl Origin {
+    fn command(&self, content: RestoreKept) -> VolumeCommand {
+        let Some(old) = &self.deleted else { return VolumeCommand::RestoreKept(Box::new(content)) };
+        VolumeCommand::Undelete(Box::new(Undelete {
+            content: RestoreKept { id: old.id, copies: old.copies_wanted, every_ms: old.every_ms, ..content },
+            snapshot_of: old.snapshot_of,
+            backup: old.backup.clone(),
+            backup_group: old.options.backup_group,
+            snapshot_group: old.options.snapshot_group.clone(),
+            created_ms: old.created_ms,
+        }))
+    }
+
+    /// Reports which protection the restored volume has regained, and which it lacks.
+    fn notes(&self, state: &State, volume: &VolumeRecord) -> Vec<String> {
+        let (name, copies) = (&volume.name, volume.copies_wanted);
+        let snapshots = state.volumes_of(&volume.tenant).filter(|other| other.snapshot_of == Some(self.id)).count();
+        let mut notes = Vec::new();
+        if let Some(old) = &self.deleted {
+            let schedule = if volume.backup.is_some() { "resumed" } else { "none" };
+            notes.push(format!(
+                "undeleted {name} (copies: {copies}, backup schedule: {schedule}, snapshots: {snapshots})"
+            ));
+            if copies < old.copies_wanted {
+                let wanted = old.copies_wanted;
+                notes.push(format!("warning: copies reduced from {wanted} to {copies} by the quota or the node count"));
+            }
+        } else if volume.id != self.id {
+            notes.push(format!("warning: {name} is a new volume without copies or a backup schedule"));
+            if snapshots > 0 {
+                notes.push(format!("snapshots of the original volume can be cloned, but not restored into {name}"));
+            }
+        }
+        notes
+    }
+}
+
 /// Gives a volume a kept content. Returns as soon as the volume has it.
 async fn restore(
     context: Arc<Context>,
     actor: raft_store::command::Actor,
     ask: RestoreKept,
+    origin: Origin,
     progress: &Progress,
 ) -> std::result::Result<(), Refusal> {
     let cluster = &context.cluster;
     let known = || cluster.ledger.read(|state| state.volume_by_name(&ask.tenant, &ask.name).cloned());
-    let command = Command::Volume(Box::new(VolumeCommand::RestoreKept(Box::new(ask.clone()))));
+    let command = Command::Volume(Box::new(origin.command(ask.clone())));
     cluster.ledger.read(|state| state.check_level(&command))?;
     if let Some(volume) = known() {
         bring(&context, &volume, ask.node, progress).await?;
@@ -199,10 +268,16 @@ async fn restore(
     progress.phase("exchanging the contents", 800);
     let applied = cluster.ledger.write(actor, None, command).await?;
     cluster.caught_up(applied.index).await;
-    match known() {
-        Some(volume) => carry::settled(cluster, &volume).await,
-        None => Ok(()),
+    let Some(volume) = known() else { return Ok(()) };
+    carry::settled(cluster, &volume).await?;
+    if known().and_then(|volume| volume.home).is_some_and(|home| home.node != ask.node) {
+        let message = format!("volume {} moved during the restore and may have its previous content", ask.name);
+        return Err(Refusal::new(codes::STALE_EPOCH, message).hint("smartnode volume kept list"));
     }
+    for note in cluster.ledger.read(|state| origin.notes(state, &volume)) {
+        progress.note(note);
+    }
+    Ok(())
 }
 
 #[async_trait]
@@ -227,6 +302,8 @@ impl KeptBackend for NodeBackend {
         let found = self.one_kept(&write.caller, id).await?;
         let (tenant, name) = self.owner_to_be(&found, to)?;
         let actor = self.actor(&write.caller)?;
+        let deleted = if to.is_none() { self.deleted_record(&write.caller, &found).await? } else { None };
+        let origin = Origin { id: found.kept.volume, deleted };
         let ask = RestoreKept {
             tenant: tenant.clone(),
             name: name.clone(),
@@ -240,7 +317,7 @@ impl KeptBackend for NodeBackend {
         };
         let context = self.context.clone();
         self.begin((write, request), ("restore-volume", Some(&tenant), name.as_str()), move |progress| async move {
-            let restored = restore(context, actor, ask, &progress).await;
+            let restored = restore(context, actor, ask, origin, &progress).await;
             progress.ended(restored);
         })
     }
@@ -310,6 +387,9 @@ impl KeptBackend for NodeBackend {
             Some(to) => views::find_node(&self.cluster, to)?.id,
             None => leaving::homes(&self.cluster, &volume, home.node).await?[0],
         };
+        if to != home.node && self.cluster.role == fabric::model::Role::Voter {
+            self.cluster.ledger.read(|state| state.check_volume_node(tenant, to))?;
+        }
         let context = self.context.clone();
         self.begin((write, request), ("move-volume", Some(tenant), name.as_str()), move |progress| async move {
             progress.phase("sync", 100);

@@ -31,6 +31,7 @@ pub async fn recover(cluster: &Cluster, actor: Actor, dead: &[String], rehearse:
     let gone = dead.iter().map(|text| named(cluster, text)).collect::<Result<BTreeSet<_>, _>>()?;
     // The names are read first, since the recovered ledger does not have them any more.
     let dead = gone.iter().map(|node| cluster.node_name(*node)).collect();
+    let impact = cluster.ledger.read(|state| state.removal_impact(&gone));
     let found = match rehearse {
         true => cluster.ledger.plan_recovery(gone).await?,
         false => cluster.ledger.recover(actor, gone).await?,
@@ -42,6 +43,9 @@ pub async fn recover(cluster: &Cluster, actor: Actor, dead: &[String], rehearse:
         unsettled: found.unsettled,
         silent_ms: found.silent_for.map(|silent| silent.as_millis() as u64),
         dead,
+        lost_volumes: impact.lost_volumes.into_iter().collect(),
+        reverted_volumes: impact.reverted_volumes.into_iter().collect(),
+        blocked_machines: impact.blocked_machines.into_iter().collect(),
         survivors: found.survivors.into_iter().map(|node| cluster.node_name(node)).collect(),
     })
 }

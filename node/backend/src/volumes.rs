@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{Name, Outside, VolumeRecord, volume_size};
 use fabric::seams::draw;
-use raft_store::command::{Command, MountVolume, VolumeCommand};
+use raft_store::command::{Command, MountVolume, Outcome, VolumeCommand};
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{CreateVolume, UpdateVolume, Volume, VolumeChange, VolumeCopy};
@@ -16,7 +16,7 @@ use smartnode_machines::volumes::seen::{self, VolumeSeen};
 use smartnode_machines::volumes::sizes;
 use smartnode_member::liveness::liveness;
 
-use super::{NodeBackend, views};
+use super::{NodeBackend, repair, retention, views};
 
 /// The nodes that have a volume or a copy of it.
 fn concerned(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
@@ -75,7 +75,7 @@ impl NodeBackend {
                 .map(|id| state.volumes.get(&id).map_or_else(|| id.to_string(), |source| source.name.to_string()));
             (machines, source)
         });
-        let (now_ms, name_of) = (self.cluster.ledger.now_ms(), |node| self.cluster.node_name(node));
+        let (now_ms, name_of) = (self.cluster.ledger.stamp_ms(), |node| self.cluster.node_name(node));
         let short = home.and_then(|seen| shortfall(volume, (&seen.copies, seen.short_since_ms), now_ms, name_of));
         let problems = [home.and_then(|seen| seen.problem.clone()), short.map(|short| short.words(now_ms, name_of))];
         let problems = problems.into_iter().flatten().collect::<Vec<_>>().join("; ");
@@ -84,6 +84,8 @@ impl NodeBackend {
             Some(Outside::Nfs(export)) => (None, Some(export)),
             None => (None, None),
         };
+        let with_time =
+            |copy: VolumeCopy| VolumeCopy { as_of_ms: copy.as_of_ms.map(|ms| self.cluster.ledger.time_of(ms)), ..copy };
         let host_node = host.as_ref().map(|(node, _)| *node);
         Volume {
             tenant: volume.tenant.to_string(),
@@ -98,15 +100,40 @@ impl NodeBackend {
             node: volume.home.map(|home| home.node).or(host_node).map(|node| self.cluster.node_name(node)),
             ready: volume.home.is_none_or(|home| home.settled),
             lost: self.cluster.ledger.read(|state| state.is_lost(volume)),
+            damage: self.cluster.ledger.read(|state| repair::describe(state, volume)),
             copies_wanted: volume.copies_wanted,
             every_ms: volume.every_ms,
-            copies: copies(volume, told, |node| self.cluster.node_name(node)),
+            copies: copies(volume, told, |node| self.cluster.node_name(node)).into_iter().map(with_time).collect(),
             snapshot_of: source,
+            snapshot_group: self.snapshot_group_names(volume),
+            backup_group: volume.options.backup_group,
             backups: volume.backup.as_deref().cloned().map(Into::into),
+            on_delete: None,
+            epoch: volume.home.map(|home| home.epoch),
             machines,
             created_ms: volume.created_ms,
             revision: volume.revision,
         }
+    }
+
+    /// Writes a volume command, after preparing a restore.
+    async fn write_volume(&self, write: &Write, request: VolumeCommand) -> Result<Option<Outcome>> {
+        let command = Command::Volume(Box::new(request.clone()));
+        if matches!(request, VolumeCommand::Restore { .. } | VolumeCommand::Group(_))
+            && self.answered(write, &command)?.is_none()
+        {
+            let needs_transfer = match &request {
+                VolumeCommand::Restore { tenant, name, from, .. } => {
+                    self.prepare_restore(write, tenant, name, from).await?
+                }
+                VolumeCommand::Group(request) => self.prepare_group_restore(write, request).await?,
+                _ => false,
+            };
+            if needs_transfer && write.dry_run {
+                return Ok(None);
+            }
+        }
+        self.write(write, command).await.map(Some)
     }
 
     /// The record of a new volume.
@@ -155,8 +182,10 @@ impl VolumeBackend for NodeBackend {
         self.fresh(read).await?;
         let found = self.cluster.ledger.read(|state| state.volume_by_name(tenant, name).cloned());
         let volume = found.ok_or_else(|| Failure::not_found("volume", name))?;
+        let age = self.read_age();
         let (told, unreachable) = self.told_of(std::slice::from_ref(&volume)).await;
-        Ok(One { item: self.show_volume(&volume, &told), staleness_ms: self.staleness_ms(), unreachable })
+        let on_delete = Some(retention::forecast(&self.cluster, &volume, &told));
+        Ok(One { item: Volume { on_delete, ..self.show_volume(&volume, &told) }, staleness_ms: age.ms(), unreachable })
     }
 
     /// Changes a volume. Returns it as it is afterwards or, if it was deleted, as it was before.
@@ -167,9 +196,10 @@ impl VolumeBackend for NodeBackend {
         let command = match change {
             VolumeChange::Create { new, of } => {
                 let mut made = self.imagined_volume(tenant, name, &new);
-                let command = match new.is_outside() {
-                    true => self.outside(&mut made, &new).await?,
-                    false => creation(&made, of, new.snapshot),
+                let command = match of {
+                    _ if new.is_outside() => self.outside(&mut made, &new).await?,
+                    Some(of) if new.group => self.snapshot_group(&made, &of).await?,
+                    of => creation(&made, of, new.snapshot),
                 };
                 volume = Some(made);
                 command
@@ -178,11 +208,19 @@ impl VolumeBackend for NodeBackend {
                 let volume = volume.as_ref().ok_or_else(|| Failure::not_found("volume", name))?;
                 self.schedule_of(volume, schedule, revision)?
             }
+            VolumeChange::Restore { from, group } => self.restore_command(write, tenant, name, from, group).await?,
+            VolumeChange::Repair(request) => VolumeCommand::Repair {
+                tenant: tenant.clone(),
+                name: name.clone(),
+                accept_damage: request.accept_damage,
+                to: repair::source(&self.cluster, &self.hosting, volume.as_ref()).await,
+                expected_revision: revision,
+            },
             change => asked(tenant.clone(), name.clone(), change, revision),
         };
-        self.write(write, Command::Volume(Box::new(command))).await?;
-        if !write.dry_run {
-            volume = known().or(volume);
+        let outcome = self.write_volume(write, command).await?;
+        if let Some(outcome) = outcome.filter(|_| !write.dry_run) {
+            volume = known().or(volume).map(|volume| self.cluster.ledger.as_written(&outcome, volume));
         }
         // A repeated deletion finds no volume. It must not fail, since the first one has succeeded.
         let volume = volume.unwrap_or_else(|| self.imagined_volume(tenant, name, &CreateVolume::named(name.as_str())));
@@ -208,9 +246,11 @@ fn creation(made: &VolumeRecord, of: Option<Name>, snapshot: bool) -> VolumeComm
 fn asked(tenant: Name, name: Name, change: VolumeChange, expected_revision: Option<u64>) -> VolumeCommand {
     let UpdateVolume { size_bytes, copies, every_ms } = match change {
         VolumeChange::Update(update) => update,
-        VolumeChange::Restore(from) => return VolumeCommand::Restore { tenant, name, from, expected_revision },
         VolumeChange::Delete => return VolumeCommand::Delete { tenant, name, expected_revision },
-        VolumeChange::Create { .. } | VolumeChange::Schedule(_) => UpdateVolume::default(),
+        VolumeChange::Create { .. }
+        | VolumeChange::Repair(_)
+        | VolumeChange::Restore { .. }
+        | VolumeChange::Schedule(_) => UpdateVolume::default(),
     };
     let size_bytes = size_bytes.map(volume_size);
     VolumeCommand::Change { tenant, name, size_bytes, copies, every_ms, expected_revision }

@@ -19,8 +19,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::ailing::Restarts;
-use super::copier::CALM;
-use super::{home_here, kept, moment};
+use super::group_snapshot;
+use super::{deletion, home_here, kept};
 use crate::cleanup::driver::QUARANTINE;
 use crate::context::Context;
 
@@ -108,12 +108,16 @@ pub async fn run(context: Arc<Context>) {
             let (empty, others): (Vec<_>, Vec<_>) = here.partition(|volume| source(cluster.me, volume).is_some());
             let next = |volume: &VolumeRecord| step(state, cluster.me, volume, sizes.get(&volume.id).copied());
             let steps: Vec<Step> = others.into_iter().filter_map(next).collect();
-            (steps, empty.into_iter().map(|volume| volume.id).collect::<Vec<VolumeId>>())
+            // One task fills all members of a group snapshot.
+            let tasks = empty.into_iter().map(|volume| group_snapshot::pending_group(volume).unwrap_or(volume.id));
+            (steps, tasks.filter(|id| !busy.contains(id)).collect::<BTreeSet<VolumeId>>())
         });
         for id in empty.into_iter().take(FILLED_AT_ONCE.saturating_sub(busy.len())) {
             busy.insert(id);
             filling.spawn(fill(context.clone(), id));
         }
+        // A deletion may be waiting for a primary whose death changes nothing in the ledger.
+        let is_deleting = steps.iter().any(|step| matches!(step, Step::Remove(_)));
         let mut failed = false;
         for step in steps {
             if let Err(refusal) = take(&context, &step, &mut sizes).await {
@@ -134,6 +138,7 @@ pub async fn run(context: Arc<Context>) {
                 busy.remove(&id);
             }
             () = changed => {}
+            () = tokio::time::sleep(RETRY), if is_deleting => {}
         }
     }
 }
@@ -141,6 +146,9 @@ pub async fn run(context: Arc<Context>) {
 /// Fills a volume from the one that it is made of; gives its id when that is done, or may be tried again.
 async fn fill(context: Arc<Context>, id: VolumeId) -> VolumeId {
     let filled = async {
+        if group_snapshot::fill(&context, id).await? {
+            return Ok(());
+        }
         let volume = context.cluster.ledger.read(|state| state.volumes.get(&id).cloned());
         let parts =
             volume.and_then(|volume| Some((volume.home?, source(context.cluster.me, &volume)?, volume.size_bytes)));
@@ -170,6 +178,7 @@ async fn take(context: &Context, step: &Step, sizes: &mut BTreeMap<VolumeId, u64
     let volumes = &context.hosting.volumes;
     match step {
         Step::Begin(volume, home) => {
+            super::damage::verify_group(context, volume).await?;
             volumes.begin(volume.id, home.epoch, home.begins, volume.size_bytes).await?;
             settle(context, volume.id, home.epoch).await
         }
@@ -180,10 +189,8 @@ async fn take(context: &Context, step: &Step, sizes: &mut BTreeMap<VolumeId, u64
             Ok(())
         }
         Step::Remove(volume) => {
-            kept::keep_deleted(context, volume).await?;
             sizes.remove(&volume.id);
-            let forget = VolumeCommand::Forget { volume: volume.id };
-            context.cluster.submit(Command::Volume(Box::new(forget))).await.map(drop)
+            deletion::remove(context, volume).await
         }
     }
 }
@@ -209,30 +216,7 @@ pub async fn give(
     (copy, to): (NodeId, Pipe),
     wanted: &(dyn Fn() -> bool + Sync),
 ) -> Result<(), Refusal> {
-    context.hosting.volumes.join(from, copy, to).await?;
-    let sent = rounds(context, (from, epoch), copy, wanted).await;
-    context.hosting.volumes.leave(from, copy).await;
-    sent
-}
-
-/// Runs rounds until a copy has the whole content of one point in time.
-async fn rounds(
-    context: &Context,
-    (from, epoch): (VolumeId, u64),
-    copy: NodeId,
-    wanted: &(dyn Fn() -> bool + Sync),
-) -> Result<(), Refusal> {
-    while wanted() {
-        let round = context.hosting.volumes.round(from, moment(context, epoch)).await?;
-        if round.copies.contains(&copy) {
-            return Ok(());
-        }
-        if !round.behind.contains_key(&copy) {
-            return Err(Refusal::new("volume", "the copy was cut short"));
-        }
-        tokio::time::sleep(round.pause * CALM).await;
-    }
-    Err(Refusal::new("cancelled", "nobody wants the copy any more"))
+    super::sets::give(context, vec![((from, epoch), to)], copy, wanted).await.map(drop)
 }
 
 /// Fills a volume with the content of another one of this node at one point in time, in the same way as a copy on
@@ -261,11 +245,6 @@ async fn copy(context: &Context, to: VolumeId, from: VolumeId, epoch: u64) -> Re
 fn kept_for(held: &Held) -> Duration {
     // It is unknown what damaged content was, so it is kept longer.
     if held.problem.is_none() { COPY_KEPT } else { QUARANTINE }
-}
-
-/// Whether only this node has the content: that is what a home wrote last before it was taken for dead.
-fn is_last(held: &Held) -> bool {
-    held.epoch > 0 && held.stamp.is_none()
 }
 
 /// The problem of a volume that is nearly full; `is_known` tells that it had a problem when it was checked before.
@@ -330,18 +309,17 @@ async fn sweep(context: &Context, unneeded: &mut BTreeMap<VolumeId, Instant>, si
     kept::sweep(context).await;
     let Ok(held) = volumes.held().await else { return };
     inspect(context, &held, sizes).await;
-    volumes.tidy(cluster.ledger.now_ms().saturating_sub(QUARANTINE.as_millis() as u64)).await;
-    let here = || -> BTreeSet<VolumeId> {
-        let known: Vec<VolumeId> =
-            cluster.ledger.read(|state| state.volumes_on(cluster.me).map(|volume| volume.id).collect());
-        known.into_iter().chain(context.hosting.copying.coming()).collect()
-    };
+    volumes.tidy(cluster.ledger.time().min(cluster.clock.wall()).saturating_sub(QUARANTINE).as_millis() as u64).await;
+    if let Err(refusal) = kept::retain_orphans(context).await {
+        tracing::info!(reason = %refusal, "failed to retain orphaned volume content");
+    }
+    let here = || kept::assigned(context);
     let needed = here();
     unneeded.retain(|id, _| held.contains_key(id) && !needed.contains(id));
     let now = Instant::now();
     let loose = held.iter().filter(|(id, _)| !needed.contains(id));
     let old: Vec<VolumeId> = loose
-        .filter(|(id, held)| now.duration_since(*unneeded.entry(**id).or_insert(now)) > kept_for(held) || is_last(held))
+        .filter(|(id, held)| now.duration_since(*unneeded.entry(**id).or_insert(now)) > kept_for(held))
         .map(|(id, _)| *id)
         .collect();
     // This node's ledger replica may be older than their arrival.
@@ -350,7 +328,7 @@ async fn sweep(context: &Context, unneeded: &mut BTreeMap<VolumeId, Instant>, si
     }
     for id in old {
         // Removing the one before may have taken long: this one may be needed again.
-        if here().contains(&id) {
+        if here().contains(&id) || kept::is_lost(context, id) {
             continue;
         }
         // It may have changed since the check: content that only this node has is kept aside, and not removed.
@@ -369,6 +347,7 @@ async fn sweep(context: &Context, unneeded: &mut BTreeMap<VolumeId, Instant>, si
 mod tests {
     use smartnode_storage::volumes::Stamp;
 
+    use super::kept::is_last;
     use super::*;
 
     #[test]

@@ -4,21 +4,23 @@
 //! Only this node knows them, as with disks that are kept aside: the ledger learns of one only when a volume is
 //! restored from it. When the disk is nearly full, the oldest are removed first.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::events::Happening;
-use fabric::ids::VolumeId;
-use fabric::model::{Beginning, VolumeHome, VolumeRecord};
+use fabric::ids::{NodeId, VolumeId};
+use fabric::limits::CALL_TIMEOUT;
+use fabric::model::{Beginning, VolumeRecord};
 use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::seams::draw;
-use fabric::{records, wire};
+use fabric::{extension, records, wire};
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_member::asks;
 use smartnode_member::cluster::Cluster;
 use smartnode_runtime::Moment;
-use smartnode_storage::volumes::{About, Aside, Kept, KeptV1, VolumeError};
+use smartnode_storage::volumes::{About, Aside, Held, Kept, KeptV1, VolumeError};
 
 use crate::cleanup::driver::{QUARANTINE, moment};
 use crate::context::{Context, Starting, started};
@@ -28,6 +30,13 @@ use crate::hosting::Hosting;
 pub const KEPT: Kind = 326;
 /// Ask a node to remove one.
 pub const REMOVE_KEPT: Kind = 327;
+/// Requests the record saved with retained content. The response is that record, or empty.
+pub const KEPT_RECORD: Kind = 387;
+
+/// An older ledger replica may have missed a failover.
+const LEDGER_AGE_MAX: Duration = Duration::from_secs(2);
+/// Longest delay of a listing. Nodes of version 0.4 wait one second for the response.
+const ORPHANS_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The volume was deleted.
 pub const DELETED: &str = "deleted";
@@ -54,7 +63,14 @@ pub struct RemoveKeptAskV1 {
     pub kept: VolumeId,
 }
 
-records!(KeptAnswerV1 = (536, 1), RemoveKeptAskV1 = (537, 1));
+/// [`KEPT_RECORD`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeptRecordRequestV1 {
+    /// The retained content.
+    pub kept: VolumeId,
+}
+
+records!(KeptAnswerV1 = (536, 1), RemoveKeptAskV1 = (537, 1), KeptRecordRequestV1 = (611, 1));
 
 /// Serves peers' requests about them.
 pub fn register(router: &mut Router, starting: &Starting) {
@@ -62,11 +78,21 @@ pub fn register(router: &mut Router, starting: &Starting) {
     router.on(KEPT, move |peer, _| serve_list(here.clone(), peer));
     let here = starting.clone();
     router.on(REMOVE_KEPT, move |peer, body| serve_remove(here.clone(), peer, body));
+    let here = starting.clone();
+    router.on(KEPT_RECORD, move |peer, body| serve_record(here.clone(), peer, body));
+}
+
+async fn serve_record(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    asks::operator(peer)?;
+    let request: KeptRecordRequestV1 = asks::read(&body)?;
+    let record = started(&starting)?.hosting.volumes.kept_record(request.kept).await;
+    Ok(record.as_ref().map(extension::encode).unwrap_or_default())
 }
 
 async fn serve_list(starting: Starting, peer: Peer) -> Result<Vec<u8>, Refusal> {
     asks::operator(peer)?;
-    let kept = started(&starting)?.hosting.volumes.kept().await?;
+    let context = started(&starting)?;
+    let kept = list(&context).await?;
     Ok(wire::encode(&KeptAnswerV1 { kept }))
 }
 
@@ -102,20 +128,78 @@ pub(crate) async fn keep_last(context: &Context, volume: VolumeId) -> Result<(),
     Ok(())
 }
 
-/// Removes a deleted volume from this node. Its home keeps the content aside for a while; if the home is not there,
-/// each node with a copy does.
+/// The volumes that the ledger assigns to this node, and those being received.
+pub(crate) fn assigned(context: &Context) -> BTreeSet<VolumeId> {
+    let cluster = &context.cluster;
+    // Read first: an import leaves this set only after its ledger write.
+    let mut ids = context.hosting.copying.coming();
+    cluster.ledger.read(|state| ids.extend(state.volumes_on(cluster.me).map(|volume| volume.id)));
+    ids
+}
+
+/// Whether only this node has the content: that is what a home wrote last before it was taken for dead.
+pub(crate) fn is_last(held: &Held) -> bool {
+    held.epoch > 0 && held.stamp.is_none()
+}
+
+/// Whether the ledger knows no good copy of the volume.
+pub(crate) fn is_lost(context: &Context, id: VolumeId) -> bool {
+    context.cluster.ledger.read(|state| state.volumes.get(&id).is_some_and(|volume| state.is_lost(volume)))
+}
+
+/// Retains content that is no longer assigned to this node and exists nowhere else: the last writes of a former primary,
+/// or an outdated copy of a lost volume.
 ///
 /// # Errors
-/// When the disk refuses, or a machine uses the volume.
-pub(crate) async fn keep_deleted(context: &Context, volume: &VolumeRecord) -> Result<(), Refusal> {
-    let (cluster, volumes) = (&context.cluster, &context.hosting.volumes);
-    let is_kept = |home: VolumeHome| home.node == cluster.me || !cluster.membership.active().contains_key(&home.node);
-    if volume.home.is_some_and(is_kept) {
-        volumes.describe(volume.id, about(volume)).await?;
-        volumes.keep(volume.id, aside(context, DELETED), false).await?;
+/// If the ledger is unavailable, the disk fails, or a machine still has the volume mounted.
+pub(crate) async fn retain_orphans(context: &Context) -> Result<(), Refusal> {
+    let (ledger, volumes) = (&context.cluster.ledger, &context.hosting.volumes);
+    let held = volumes.held().await?;
+    let orphans = || -> Vec<VolumeId> {
+        let assigned = assigned(context);
+        let unassigned = held.iter().filter(|(id, held)| held.epoch > 0 && !assigned.contains(id));
+        unassigned.filter(|(id, held)| is_last(held) || is_lost(context, **id)).map(|(id, _)| *id).collect()
+    };
+    let is_current = ledger.state_age().is_some_and(|age| age < LEDGER_AGE_MAX);
+    if held.is_empty() || (is_current && orphans().is_empty()) {
         return Ok(());
     }
-    Ok(volumes.remove(volume.id).await?)
+    ledger.linearizable().await?;
+    let mut result = Ok(());
+    for id in orphans() {
+        if assigned(context).contains(&id) {
+            continue;
+        }
+        match volumes.keep(id, aside(context, LEFT_BEHIND), !is_lost(context, id)).await {
+            Ok(true) => tracing::info!(volume = %id.short(), "retained volume content that no other node has"),
+            Ok(false) => {}
+            Err(error) => result = Err(error.into()),
+        }
+    }
+    result
+}
+
+/// Lists this node's retained content, including content that a failover has only just orphaned.
+///
+/// # Errors
+/// If the disk cannot be read.
+pub async fn list(context: &Context) -> Result<Vec<Kept>, Refusal> {
+    // Listing must also work without a quorum. The volume controller retries after a failure.
+    let _ = tokio::time::timeout(ORPHANS_TIMEOUT, retain_orphans(context)).await;
+    Ok(context.hosting.volumes.kept().await?)
+}
+
+/// Fetches the record that a node saved with the content of a deleted volume. Needs feature level 5.
+///
+/// # Errors
+/// If the node does not respond.
+pub async fn saved_record(context: &Context, node: NodeId, kept: VolumeId) -> Result<Option<VolumeRecord>, Refusal> {
+    if node == context.cluster.me {
+        return Ok(context.hosting.volumes.kept_record(kept).await);
+    }
+    let request = wire::encode(&KeptRecordRequestV1 { kept });
+    let response = context.cluster.call(node, KEPT_RECORD, request, CALL_TIMEOUT).await?;
+    Ok(extension::decode(&response).ok())
 }
 
 /// Restores a volume from content that its home keeps aside. If that was removed meanwhile, the volume continues with

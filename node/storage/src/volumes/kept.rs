@@ -5,6 +5,7 @@
 //! ```text
 //! <data>/volumes/<id>/about                 framed About: the volume's owner and name
 //! <data>/volumes/<id>-<kept id>/kept        framed Aside: the reason and the time
+//!                               record      framed SavedRecord: the ledger record of a deleted volume
 //!                               image, note unchanged
 //! ```
 //!
@@ -18,8 +19,8 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use fabric::ids::VolumeId;
-use fabric::model::Name;
-use fabric::records;
+use fabric::model::{Name, VolumeRecord};
+use fabric::{extension, records};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -31,6 +32,7 @@ use super::place::{IMAGE, VolumeDir, doing};
 
 const ABOUT: &str = "about";
 const KEPT: &str = "kept";
+const RECORD: &str = "record";
 /// Most contents in a list.
 const LISTED_MAX: usize = 10_000;
 
@@ -82,6 +84,31 @@ pub struct KeptV1 {
 pub type Kept = KeptV1;
 
 records!(AboutV1 = (530, 1), AsideV1 = (531, 1), KeptV1 = (532, 1));
+
+/// The ledger record of a deleted volume, encoded with its extension fields.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+struct SavedRecordV1 {
+    frames: Vec<u8>,
+}
+
+records!(SavedRecordV1 = (610, 1));
+
+/// Saves a deleted volume's record beside its content, if this node has any.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn save_record(dir: &VolumeDir, record: &VolumeRecord) -> io::Result<()> {
+    if !dir.0.is_dir() {
+        return Ok(());
+    }
+    dir.write(RECORD, &SavedRecordV1 { frames: extension::encode(record) })
+}
+
+/// The record saved with retained content. An unreadable record counts as missing, so the data stays recoverable.
+pub fn saved_record(root: &Path, id: VolumeId) -> Option<VolumeRecord> {
+    let saved: SavedRecordV1 = VolumeDir(find(root, id).ok()?).read(RECORD).ok()??;
+    extension::decode(&saved.frames).ok()
+}
 
 /// Records the owner and the name of a volume.
 ///
@@ -235,6 +262,7 @@ pub fn restore(
             fs::rename(&kept.0, place_of(root, volume, aside.id))?;
         }
         let _ = fs::remove_file(place.file(KEPT));
+        let _ = fs::remove_file(place.file(RECORD));
         sync(root)
     };
     doing("restore", &kept.0, exchange())
@@ -359,6 +387,21 @@ mod tests {
         assert!(!is_last(&place).unwrap());
         place.set_note(VolumeNote::default()).unwrap();
         assert!(!is_last(&place).unwrap(), "part of a copy");
+    }
+
+    #[test]
+    fn a_saved_record_lasts_until_its_content_is_restored() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        let dir = volume(root, 3, "data");
+        let key = (VOLUME, "default".parse().unwrap(), "data".parse().unwrap());
+        let record = VolumeRecord::new(key, 1 << 30, (2, 5_000), 7);
+        save_record(&dir, &record).unwrap();
+        keep(&dir, VOLUME, &aside(1)).unwrap();
+        assert_eq!(saved_record(root, aside(1).id), Some(record));
+        restore(aside(1).id, &dir, (VOLUME, 4), &aside(2)).unwrap();
+        keep(&dir, VOLUME, &aside(3)).unwrap();
+        assert_eq!(saved_record(root, aside(3).id), None);
     }
 
     #[test]

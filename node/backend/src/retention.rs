@@ -1,0 +1,81 @@
+//! Predicts whether a volume could be restored after its deletion.
+
+use std::collections::BTreeMap;
+
+use fabric::ids::NodeId;
+use fabric::model::VolumeRecord;
+use raft_store::command::UNDELETE_LEVEL;
+use smartnode_api::types::DeletionForecast;
+use smartnode_machines::volumes::seen::VolumeSeen;
+use smartnode_member::cluster::Cluster;
+use smartnode_member::room::says_full;
+
+/// Why a node may not retain its content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    Unreachable,
+    DiskFull,
+    Damaged,
+}
+
+/// `reports` has the responses of the nodes that store the volume.
+pub fn forecast(
+    cluster: &Cluster,
+    volume: &VolumeRecord,
+    reports: &BTreeMap<NodeId, Vec<VolumeSeen>>,
+) -> DeletionForecast {
+    let (holders, level) = cluster.ledger.read(|state| (state.good_nodes(volume), state.settings.feature_level));
+    let Some(primary) = volume.home.filter(|_| !holders.is_empty()).map(|home| home.node) else {
+        let message = match volume.options.outside {
+            Some(_) => "The files are not deleted",
+            None => "The volume has no content to retain",
+        };
+        return DeletionForecast { restorable: false, message: message.to_owned() };
+    };
+    let gossip = cluster.gossiped();
+    let obstacle = |node: NodeId| match reports.get(&node) {
+        None => Some(Obstacle::Unreachable),
+        Some(_) if gossip.get(&node).is_some_and(|status| says_full(status)) => Some(Obstacle::DiskFull),
+        Some(report) if report.iter().any(|seen| seen.volume == volume.id && seen.epoch > 0) => None,
+        Some(_) => Some(Obstacle::Damaged),
+    };
+    let problem = obstacle(primary);
+    let copies_take_over = level >= UNDELETE_LEVEL || problem == Some(Obstacle::Unreachable);
+    let has_fallback = copies_take_over && holders.iter().any(|node| obstacle(*node).is_none());
+    describe(&cluster.node_name(primary), problem, has_fallback)
+}
+
+fn describe(primary: &str, obstacle: Option<Obstacle>, has_fallback: bool) -> DeletionForecast {
+    let cause = obstacle.map(|obstacle| match obstacle {
+        Obstacle::Unreachable => format!("{primary} is unreachable"),
+        Obstacle::DiskFull => format!("the disk of {primary} is nearly full"),
+        Obstacle::Damaged => format!("the data on {primary} is damaged or incomplete"),
+    });
+    let message = match cause {
+        None => "The content can be restored for seven days, unless disk space runs low".to_owned(),
+        Some(cause) if has_fallback => {
+            format!("A copy can be restored for seven days, but may lack the latest writes: {cause}")
+        }
+        Some(cause) if obstacle == Some(Obstacle::Unreachable) => {
+            format!("The content cannot be restored while {cause}")
+        }
+        Some(cause) => format!("The content cannot be restored after deletion: {cause}"),
+    };
+    DeletionForecast { restorable: obstacle.is_none() || has_fallback, message }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retention_is_promised_only_if_a_node_can_provide_it() {
+        assert!(describe("n1", None, false).restorable);
+        for obstacle in [Obstacle::Unreachable, Obstacle::DiskFull, Obstacle::Damaged] {
+            let alone = describe("n1", Some(obstacle), false);
+            assert!(!alone.restorable && alone.message.contains("cannot be restored"), "{alone:?}");
+            let copied = describe("n1", Some(obstacle), true);
+            assert!(copied.restorable && copied.message.contains("may lack the latest writes"), "{copied:?}");
+        }
+    }
+}

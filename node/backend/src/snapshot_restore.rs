@@ -1,0 +1,91 @@
+//! Preconditions of a snapshot restore that the ledger cannot check: live nodes and an intact, local snapshot.
+
+use std::time::Duration;
+
+use fabric::ids::{IdempotencyKey, NodeId};
+use fabric::model::{Name, VolumeRecord};
+use smartnode_api::backend::{Liveness, OperationState, Result, Write};
+use smartnode_api::failure::Failure;
+use smartnode_api::limits::API_WAIT_MAX;
+use smartnode_api::types::SNAPSHOT_IN_TRANSIT;
+use smartnode_machines::operations::Request;
+use smartnode_machines::volumes::carry::{carry, settled};
+use smartnode_machines::volumes::seen::{self, VolumeSeen};
+use smartnode_member::liveness::liveness;
+
+use super::NodeBackend;
+
+/// A busy node may miss a probe's one-second deadline.
+const PROBE_ATTEMPTS: usize = 5;
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+
+impl NodeBackend {
+    /// Checks that a restore can finish, and moves the snapshot to the volume's node. Returns whether the snapshot was on
+    /// another node. A dry run leaves it there.
+    pub(super) async fn prepare_restore(&self, write: &Write, tenant: &Name, name: &Name, from: &Name) -> Result<bool> {
+        let ledger = &self.cluster.ledger;
+        ledger.linearizable().await?;
+        let (target, source) = ledger.read(|state| state.check_restore((tenant, name), from, write.if_revision))?;
+        let snapshot = ledger.read(|state| state.volume_by_name(tenant, from).cloned());
+        let snapshot = snapshot.ok_or_else(|| Failure::not_found("snapshot", from))?;
+        let report = self.probe_for_restore(source.node, &snapshot).await?;
+        if snapshot.damage().is_some() || report.is_none_or(|seen| seen.epoch == 0) {
+            let message = format!("cannot restore snapshot {from}: its data is damaged or missing");
+            return Err(Failure::new("damaged", message).hint("choose another snapshot: smartnode snapshot list"));
+        }
+        if source.node == target.node {
+            return Ok(false);
+        }
+        self.probe_for_restore(target.node, &snapshot).await?;
+        if !write.dry_run {
+            self.transfer_snapshot(write, &snapshot, target.node).await?;
+        }
+        Ok(true)
+    }
+
+    /// Requests a node's report on the snapshot. Membership alone would miss a node that has only just died.
+    async fn probe_for_restore(&self, node: NodeId, snapshot: &VolumeRecord) -> Result<Option<VolumeSeen>> {
+        for _ in 0..PROBE_ATTEMPTS {
+            if node != self.cluster.me && liveness(&self.cluster, node).0 == Liveness::Down {
+                break;
+            }
+            let mut reports = seen::at(&self.cluster, &self.hosting, [(node, vec![snapshot.id])].into()).await;
+            if let Some(mut report) = reports.remove(&node) {
+                return Ok(report.pop());
+            }
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+        let message =
+            format!("cannot restore snapshot {}: {} is unreachable", snapshot.name, self.cluster.node_name(node));
+        Err(Failure::new("volume", message)
+            .hint("the volume and its copies are unchanged; retry when the node is back"))
+    }
+
+    /// The transfer outlives the request, and a repeated request waits for the same transfer.
+    async fn transfer_snapshot(&self, write: &Write, snapshot: &VolumeRecord, to: NodeId) -> Result<()> {
+        let scope = format!("snapshot transfer from epoch {} to {to}", snapshot.home.map_or(0, |home| home.epoch));
+        let request = Request::new(&scope, IdempotencyKey(snapshot.id.0), &[]);
+        let (context, record) = (self.context.clone(), snapshot.clone());
+        let subject = ("move-volume", Some(&snapshot.tenant), snapshot.name.as_str());
+        let started = self.begin((write, Some(request)), subject, move |progress| async move {
+            progress.phase("sync", 100);
+            let result = carry(&context, &record, to).await;
+            progress.ended(result);
+        })?;
+        let operations = &self.context.operations;
+        let finished = || operations.get(started.id).filter(|view| view.state != OperationState::Running);
+        let mut changes = operations.watch();
+        let wait = async { while finished().is_none() && changes.changed().await.is_ok() {} };
+        let _ = tokio::time::timeout(API_WAIT_MAX, wait).await;
+        let Some(operation) = finished() else {
+            let message = format!("snapshot {} is still being moved to the volume's node", snapshot.name);
+            return Err(Failure::new(SNAPSHOT_IN_TRANSIT, message).hint("the volume is unchanged; repeat the restore"));
+        };
+        if let Some(error) = operation.error {
+            return Err(error.into());
+        }
+        // The transfer may have finished before this replica saw the snapshot's new primary.
+        self.cluster.ledger.linearizable().await?;
+        Ok(settled(&self.cluster, snapshot).await?)
+    }
+}
