@@ -210,11 +210,16 @@ pub async fn restore(global: &Global, args: RestoreArgs, restore: Restore) -> Re
     let source = args.source.open(global.quiet).await?;
     let open = || source.read();
     let only_looks = args.check || global.dry_run;
+    let warn = |backup: &backup::Backup| {
+        for warning in backup.restore_warnings(output::now_ms()).iter().filter(|_| !global.quiet) {
+            let _ = writeln!(anstream::stderr(), "warning: {warning}");
+        }
+    };
     let backup = if only_looks {
-        backup::read(&mut *open()?, |_| Ok::<_, CliError>(()))?
+        backup::read(&mut *open()?, |_| Ok::<_, CliError>(())).inspect(warn)?
     } else {
         let options = NodeOptions::resolve(&global.place, args.node)?;
-        restore(&options, &open, args.even_if_alive).await?
+        restore(&options, &open, args.even_if_alive, &warn).await?
     };
     let contents = backup.contents();
     if only_looks || global.output != Output::Table {

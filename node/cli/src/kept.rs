@@ -8,13 +8,18 @@ use clap::Subcommand;
 use fabric::human;
 use serde_json::json;
 use smartnode_api::client::segment;
-use smartnode_api::types::{AdoptVolumes, AdoptedVolumes, KeptVolume, List, MoveVolume, Operation, RestoreKeptVolume};
+use smartnode_api::types::{
+    AdoptVolumes, AdoptedVolumes, KeptVolume, List, MoveVolume, Node, Operation, RestoreKeptVolume,
+};
 use smartnode_settings::error::CliError;
 
 use super::flags::Output;
 use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
+
+/// Prefixes of the versions that do not retain volume content.
+const WITHOUT_RETENTION: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
 /// `volume kept`.
 #[derive(Debug, Subcommand)]
@@ -111,7 +116,9 @@ pub async fn run(session: &mut Session, command: KeptCommand) -> Result<(), CliE
             }
             // Its machine does not start before the operation has ended.
             let name = operation.subject.clone();
-            session.follow_to_its_end(operation).await?;
+            for note in session.follow_to_its_end(operation).await?.notes {
+                session.say(&note);
+            }
             session.say_done(&format!("volume {name} has the content {id}"))
         }
         KeptCommand::Delete { id } => {
@@ -129,6 +136,14 @@ pub async fn run(session: &mut Session, command: KeptCommand) -> Result<(), CliE
     }
 }
 
+/// Explains why the list has no entries from a node.
+fn missing_node(name: &str, version: Option<&str>) -> String {
+    match version.filter(|version| WITHOUT_RETENTION.iter().any(|prefix| version.starts_with(prefix))) {
+        Some(version) => format!("{name} runs an earlier version ({version}), which does not retain volume content"),
+        None => format!("{name} did not respond; its retained content is not listed"),
+    }
+}
+
 async fn list(session: &mut Session) -> Result<(), CliError> {
     let output = session.global.output;
     let mut query = format!("limit={}", smartnode_api::limits::API_LIST_MAX);
@@ -139,7 +154,11 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
     if matches!(output, Output::Table | Output::Name) && !kept.unreachable.is_empty() {
         // The usual message of lists is about machines.
         let silent = std::mem::take(&mut kept.unreachable);
-        session.say(&format!("no answer from {}: what they keep is missing here", silent.join(", ")));
+        let nodes = list_all::<Node>(session, "/v1/nodes", "").await.map(|list| list.items).unwrap_or_default();
+        for name in silent {
+            let gossip = nodes.iter().find(|node| node.name == name).and_then(|node| node.gossip.as_ref());
+            session.say(&missing_node(&name, gossip.map(|gossip| gossip.version.as_str())));
+        }
     }
     output::list(output, &kept)
 }
@@ -150,4 +169,17 @@ pub async fn carry(session: &mut Session, name: &str, to: Option<String>) -> Res
     let operation: Operation = session.write(Method::POST, &path, &MoveVolume { to }).await?;
     let operation = if session.waits() { session.follow(operation).await? } else { operation };
     output::one(session.global.output, &operation, &operation.id, || format!("{}\n", operation.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_node_is_not_reported_as_unresponsive() {
+        assert!(missing_node("n1", Some("0.3.0")).starts_with("n1 runs an earlier version (0.3.0)"));
+        for version in [Some("0.4.0"), None] {
+            assert!(missing_node("n1", version).starts_with("n1 did not respond"));
+        }
+    }
 }

@@ -37,8 +37,7 @@ pub async fn run(session: &mut Session, args: RecoverArgs) -> Result<(), CliErro
     if session.global.dry_run {
         return output::one(output, &plan, &plan.epoch.to_string(), || words + "\n");
     }
-    session.say(&words);
-    session.confirm(&format!("Go on with that, without {}", plan.dead.join(", ")))?;
+    session.confirm_cost(&words, &format!("Recover the cluster without {}", plan.dead.join(", ")))?;
     let progress = Progress::new(session.global.quiet);
     progress.say("rebuilding the ledger");
     let done: Recovery = session.client.send(Method::POST, path, &body).await?;
@@ -71,8 +70,17 @@ fn plan_text(plan: &Recovery, now_ms: u64) -> String {
     let mut rows = vec![
         ("kept", kept),
         ("may be lost", lost),
-        ("removed", format!("{dead}, for good: their machines start on other nodes")),
+        ("removed", format!("{dead}, permanently, with the local disks of their machines")),
     ];
+    for (label, names, explanation) in [
+        ("lost volumes", &plan.lost_volumes, "no copy on a remaining node"),
+        ("from a copy", &plan.reverted_volumes, "writes since the last sync are lost"),
+        ("cannot start", &plan.blocked_machines, "volume, disk or pinned node is gone"),
+    ] {
+        if !names.is_empty() {
+            rows.push((label, format!("{} ({explanation})", names.join(", "))));
+        }
+    }
     if !plan.survivors.is_empty() {
         rows.push(("follow", plan.survivors.join(", ")));
     }
@@ -93,6 +101,7 @@ mod tests {
             silent_ms: Some(90_000),
             dead: vec!["n3".into(), "n4".into()],
             survivors: vec!["n2".into()],
+            ..Recovery::default()
         };
         let text = plan_text(&plan, 181_000);
         let lines: Vec<_> = text.lines().collect();

@@ -1,17 +1,21 @@
 //! `volume create`, `list`, `inspect`, `grow`, `copies`, `clone` and `delete`; `snapshot create`, `list`, `restore` and
 //! `delete`. Backups are in [`super::vault`], and former contents in [`super::kept`].
 
+pub mod destructive;
+mod group;
+mod repair;
+
 use std::time::Duration;
 
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
-use serde_json::json;
 use smartnode_api::client::segment;
-use smartnode_api::types::{Answer, CreateVolume, List, RestoreVolume, UpdateVolume, Volume};
+use smartnode_api::types::{Answer, CreateVolume, List, UpdateVolume, Volume};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
+use self::destructive::delete;
 use super::kept::{self, KeptCommand};
 use super::lists::list_all;
 use super::output::{self, Row};
@@ -83,6 +87,14 @@ pub enum VolumeCommand {
         #[arg(long, value_name = "NODE")]
         to: Option<String>,
     },
+    /// Resume a damaged volume and its placement group from a good copy
+    Repair {
+        /// Name of the volume.
+        name: String,
+        /// Keep the damaged content instead, and overwrite the copies with it
+        #[arg(long)]
+        accept_damage: bool,
+    },
     /// List old contents of volumes, which nodes keep for seven days, and give them back
     #[command(subcommand)]
     Kept(KeptCommand),
@@ -111,6 +123,9 @@ pub enum SnapshotCommand {
         volume: String,
         /// Name of the snapshot.
         name: String,
+        /// Also snapshot the other volumes of its placement group at the same instant, as NAME-VOLUME
+        #[arg(long)]
+        group: bool,
     },
     /// List snapshots
     #[command(visible_alias = "ls")]
@@ -119,12 +134,18 @@ pub enum SnapshotCommand {
     Restore {
         /// Name of the snapshot.
         name: String,
+        /// Restore all volumes of a group snapshot; --group=false restores only this one
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        group: Option<bool>,
     },
     /// Delete a snapshot
     #[command(visible_alias = "rm")]
     Delete {
         /// Name of the snapshot.
         name: String,
+        /// Delete all snapshots of a group snapshot
+        #[arg(long)]
+        group: bool,
     },
 }
 
@@ -145,7 +166,7 @@ pub struct OutsideFlags {
 /// Flags for a machine's disk to be a volume, which can have copies.
 #[derive(Debug, Args)]
 pub struct DiskFlags {
-    /// Keep its disk on a volume, NAME-disk, with this many copies on other nodes: it goes on with the newest when its node dies
+    /// Store the disk on a volume, NAME-disk, and keep this many failover copies of it and of each volume created for the machine
     #[arg(long, value_name = "N")]
     copies: Option<u32>,
     /// Bring the copies up to date this often [default: 10s]
@@ -180,6 +201,11 @@ impl DiskFlags {
         made.map(|_| Some(format!("{name}:/")))
     }
 
+    /// The requested number of copies; 0 without the flag.
+    pub fn copies(&self) -> u32 {
+        self.copies.unwrap_or(0)
+    }
+
     /// Whether they ask for a volume.
     pub fn are_given(&self) -> bool {
         self.copies.is_some() || self.size.is_some()
@@ -207,6 +233,21 @@ impl DiskFlags {
                 let update = UpdateVolume { copies: self.copies, every_ms, size_bytes: self.size };
                 session.write(Method::PATCH, &path, &update).await
             }
+        }
+    }
+}
+
+/// Warns about mounted volumes that `--copies` did not cover, such as those that already existed.
+pub async fn warn_uncopied(session: &mut Session, mounts: &[String], copies: u32) {
+    if copies == 0 {
+        return;
+    }
+    for (name, _) in mounts.iter().filter_map(|mount| mount.split_once(':')) {
+        let Ok(volume) = session.client.get::<Answer<Volume>>(&path(session, name)).await else { continue };
+        if volume.item.copies_wanted == 0 && outside(&volume.item).is_none() {
+            session.say(&format!(
+                "warning: volume {name} has no copies, which prevents a failover: smartnode volume copies {name} {copies}"
+            ));
         }
     }
 }
@@ -261,6 +302,7 @@ impl Row for Volume {
         let outside = outside(self);
         let node = self.node.as_ref().map(|node| match (self.lost, self.ready) {
             (true, _) => format!("{node} (lost)"),
+            _ if self.damage.is_some() => format!("{node} (damaged)"),
             (_, true) => node.clone(),
             (_, false) => format!("{node} (comes)"),
         });
@@ -286,11 +328,19 @@ fn path(session: &Session, name: &str) -> String {
 /// snapshot was made.
 async fn create(session: &mut Session, body: CreateVolume) -> Result<(), CliError> {
     let made: Volume = session.write(Method::POST, &session.tenant_path("volumes"), &body).await?;
+    if !made.snapshot_group.is_empty() {
+        session.say(&format!("creating snapshots of one instant: {}", made.snapshot_group.join(", ")));
+    }
     session.global.wait |= body.of.is_some();
     settled(session, made).await
 }
 
-async fn settled(session: &mut Session, mut volume: Volume) -> Result<(), CliError> {
+async fn settled(session: &mut Session, volume: Volume) -> Result<(), CliError> {
+    let volume = wait_ready(session, volume).await?;
+    output::one(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+}
+
+async fn wait_ready(session: &mut Session, mut volume: Volume) -> Result<Volume, CliError> {
     let path = path(session, &volume.name);
     if session.waits() {
         let timeout = session.global.timeout;
@@ -307,7 +357,7 @@ async fn settled(session: &mut Session, mut volume: Volume) -> Result<(), CliErr
                 .hint("copying continues, also of what is written from now on; to wait longer, use --timeout 10m")
         })??;
     }
-    output::one(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+    Ok(volume)
 }
 
 async fn change(session: &mut Session, name: &str, update: UpdateVolume) -> Result<(), CliError> {
@@ -324,43 +374,6 @@ fn still_small(volume: &Volume) -> Option<String> {
         [] => format!("{has} when a machine begins with it"),
         [machine, ..] => format!("{has} when its machine is started anew: smartnode machine restart {machine}"),
     })
-}
-
-/// Describes the data that would be deleted with a volume, for the confirmation.
-fn at_stake(volume: &Volume, snapshots: &[&str], now_ms: u64) -> String {
-    if let Some(place) = outside(volume) {
-        return format!("{} is {place}, whose files stay as they are", volume.name);
-    }
-    let bytes = human::bytes(volume.used_bytes.unwrap_or(volume.size_bytes));
-    let copies = match volume.copies.len() {
-        1 => "1 copy".to_owned(),
-        number => format!("{number} copies"),
-    };
-    let backup = match volume.backups.as_ref().map(|backups| backups.last_ms) {
-        Some(Some(last_ms)) => format!("a backup from {}", human::age(now_ms, last_ms)),
-        Some(None) => "no backup yet".to_owned(),
-        None => "no scheduled backups".to_owned(),
-    };
-    let stay = match snapshots {
-        [] => String::new(),
-        names => format!(" (its snapshots stay: {})", names.join(", ")),
-    };
-    format!("{} has {bytes}, {copies} and {backup}{stay}. Its content can be restored for seven days", volume.name)
-}
-
-async fn delete(session: &mut Session, kind: &str, name: &str) -> Result<(), CliError> {
-    let mut question = format!("Delete the {kind} {name} of tenant {}", session.global.tenant());
-    if !session.global.yes && !session.global.dry_run {
-        let volume: Answer<Volume> = session.client.get(&path(session, name)).await?;
-        let query = format!("limit={}", smartnode_api::limits::API_LIST_MAX);
-        let all: List<Volume> = list_all(session, &session.tenant_path("volumes"), &query).await?;
-        let is_its = |other: &&Volume| other.snapshot_of.as_deref() == Some(name);
-        let snapshots: Vec<&str> = all.items.iter().filter(is_its).map(|other| other.name.as_str()).collect();
-        question = format!("{}. {question}", at_stake(&volume.item, &snapshots, output::now_ms()));
-    }
-    session.confirm(&question)?;
-    session.write_only(Method::DELETE, &path(session, name), &json!({})).await?;
-    session.say_done(&format!("{kind} {name} is deleted"))
 }
 
 async fn list(session: &mut Session, snapshots: bool) -> Result<(), CliError> {
@@ -384,6 +397,7 @@ pub async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), Cl
             let OutsideFlags { host_path, node, nfs } = outside;
             create(session, CreateVolume { size_bytes, copies, every_ms, host_path, node, nfs, ..new }).await
         }
+        VolumeCommand::Repair { name, accept_damage } => repair::run(session, &name, accept_damage).await,
         VolumeCommand::List => list(session, false).await,
         VolumeCommand::Inspect { name } => {
             let volume: Answer<Volume> = session.client.get(&path(session, &name)).await?;
@@ -411,30 +425,20 @@ pub async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), Cl
 /// `snapshot`.
 pub async fn snapshot(session: &mut Session, command: SnapshotCommand) -> Result<(), CliError> {
     match command {
-        SnapshotCommand::Create { volume, name } => {
-            create(session, CreateVolume { of: Some(volume), snapshot: true, ..CreateVolume::named(name) }).await
+        SnapshotCommand::Create { volume, name, group } => {
+            create(session, CreateVolume { of: Some(volume), snapshot: true, group, ..CreateVolume::named(name) }).await
         }
         SnapshotCommand::List => list(session, true).await,
-        SnapshotCommand::Restore { name } => {
-            let snapshot: Answer<Volume> = session.client.get(&path(session, &name)).await?;
-            let Some(volume) = snapshot.item.snapshot_of else {
-                return Err(
-                    CliError::new(Exit::Failed, format!("{name} is no snapshot")).hint("smartnode snapshot list")
-                );
-            };
-            session.confirm(&format!("Replace the content of the volume {volume} by that of {name}"))?;
-            let path = format!("{}/restore", path(session, &volume));
-            let restored: Volume = session.write(Method::POST, &path, &RestoreVolume { snapshot: name }).await?;
-            // The volume's machine does not start before the content is complete.
-            session.global.wait = true;
-            settled(session, restored).await
-        }
-        SnapshotCommand::Delete { name } => delete(session, "snapshot", &name).await,
+        SnapshotCommand::Restore { name, group: Some(true) } => group::restore(session, name).await,
+        SnapshotCommand::Restore { name, group } => destructive::restore_snapshot(session, &name, group).await,
+        SnapshotCommand::Delete { name, group: true } => group::delete(session, &name).await,
+        SnapshotCommand::Delete { name, group: false } => delete(session, "snapshot", &name).await,
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use smartnode_api::types::VolumeCopy;
 
     use super::*;
@@ -474,9 +478,5 @@ mod tests {
         assert_eq!(volume.cells(9_000)[1], "488 MiB of 832 MiB");
         volume.present_bytes = None;
         assert_eq!(volume.cells(9_000)[1], "832 MiB");
-        volume.used_bytes = Some(3 << 30);
-        let words = "data has 3 GiB, 3 copies and no scheduled backups (its snapshots stay: before). Its content can be restored for \
-                     seven days";
-        assert_eq!(at_stake(&volume, &["before"], 9_000), words);
     }
 }

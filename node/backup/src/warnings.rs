@@ -1,0 +1,40 @@
+//! The cost of restoring a cluster from a backup.
+
+use fabric::human::count;
+
+use crate::Backup;
+
+impl Backup {
+    /// Describes the credentials that a restore at `now_ms` revives, and the data that it cannot bring back.
+    pub fn restore_warnings(&self, now_ms: u64) -> Vec<String> {
+        let state = &self.state;
+        let api_tokens = state.api_tokens.values().filter(|token| token.expires_ms > now_ms).count();
+        let join_tokens = state.tokens.values().filter(|token| token.expires_ms > now_ms);
+        let join_tokens = join_tokens.filter(|token| token.admitted.len() < token.uses as usize).count();
+        let mut warnings = Vec::new();
+        for (number, kind, command) in [
+            (api_tokens, "API token", "token list --api"),
+            (join_tokens, "join token", "token list"),
+            (state.members.len(), "member", "member list"),
+        ] {
+            if number > 0 {
+                warnings.push(format!(
+                    "a restore brings back {}, even if revoked since the backup; review with: smartnode {command}",
+                    count(number, kind)
+                ));
+            }
+        }
+        let volumes = state.volumes.values().filter(|volume| !state.good_nodes(volume).is_empty()).count();
+        if volumes > 0 {
+            warnings.push(format!(
+                "the backup lacks the content of {}; restore it separately: smartnode volume restore",
+                count(volumes, "volume")
+            ));
+        }
+        warnings.push(
+            "a restore loses machine disks, all changes since the backup, and usage since the last full hour before it"
+                .to_owned(),
+        );
+        warnings
+    }
+}

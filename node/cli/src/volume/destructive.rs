@@ -1,0 +1,124 @@
+//! `volume delete`, `snapshot delete` and `snapshot restore`. Each prints its cost first, also with `--yes` or `--dry-run`.
+
+use axum::http::Method;
+use fabric::human;
+use serde_json::json;
+use smartnode_api::limits::API_LIST_MAX;
+use smartnode_api::types::{Answer, List, RestoreVolume, SNAPSHOT_IN_TRANSIT, Volume};
+use smartnode_settings::error::{CliError, Exit, Result};
+use tokio::time::Instant;
+
+use super::{outside, path, wait_ready};
+use crate::lists::list_all;
+use crate::output;
+use crate::session::Session;
+
+fn deletion_cost(volume: &Volume, snapshots: &[&str], now_ms: u64) -> String {
+    if let Some(location) = outside(volume) {
+        return format!("{} is {location}, whose files stay as they are", volume.name);
+    }
+    let bytes = human::bytes(volume.used_bytes.unwrap_or(volume.size_bytes));
+    let copies = match volume.copies.iter().filter(|copy| copy.complete).count() {
+        1 => "1 copy".to_owned(),
+        number => format!("{number} copies"),
+    };
+    let backup = match volume.backups.as_ref().map(|backups| backups.last_ms) {
+        Some(Some(last_ms)) => format!("a backup from {}", human::age(now_ms, last_ms)),
+        Some(None) => "no backup yet".to_owned(),
+        None => "no scheduled backups".to_owned(),
+    };
+    let snapshots = match snapshots {
+        [] => String::new(),
+        names => format!(" (its snapshots stay: {})", names.join(", ")),
+    };
+    let forecast = volume.on_delete.as_ref().map(|forecast| format!(". {}", forecast.message)).unwrap_or_default();
+    format!("{} has {bytes}, {copies} and {backup}{snapshots}{forecast}", volume.name)
+}
+
+async fn fetch_deletion_cost(session: &mut Session, name: &str) -> Result<String> {
+    let volume: Answer<Volume> = session.client.get(&path(session, name)).await?;
+    let all: List<Volume> =
+        list_all(session, &session.tenant_path("volumes"), &format!("limit={API_LIST_MAX}")).await?;
+    let snapshots = all.items.iter().filter(|other| other.snapshot_of.as_deref() == Some(name));
+    let snapshots: Vec<&str> = snapshots.map(|snapshot| snapshot.name.as_str()).collect();
+    Ok(deletion_cost(&volume.item, &snapshots, output::now_ms()))
+}
+
+/// Deletes a volume or a snapshot; `kind` names which.
+pub async fn delete(session: &mut Session, kind: &str, name: &str) -> Result<()> {
+    let question = format!("Delete the {kind} {name} of tenant {}", session.global.tenant());
+    match fetch_deletion_cost(session, name).await {
+        Ok(cost) => session.confirm_cost(&cost, &question)?,
+        // A retry with an idempotency key must succeed although the volume is gone.
+        Err(_) if session.global.yes => {}
+        Err(error) => return Err(error),
+    }
+    session.write_only(Method::DELETE, &path(session, name), &json!({})).await?;
+    session.say_done(&format!("{kind} {name} is deleted"))
+}
+
+/// Replaces a volume's content with one of its snapshots.
+pub async fn restore_snapshot(session: &mut Session, name: &str, group: Option<bool>) -> Result<()> {
+    let snapshot = session.client.get::<Answer<Volume>>(&path(session, name)).await?.item;
+    let Some(volume) = snapshot.snapshot_of else {
+        return Err(CliError::new(Exit::Failed, format!("{name} is not a snapshot")).hint("smartnode snapshot list"));
+    };
+    let cost = format!(
+        "snapshot {name} was created {}; restoring it permanently discards all later writes to {volume} and its copies",
+        human::age(output::now_ms(), snapshot.created_ms)
+    );
+    session.confirm_cost(&cost, &format!("Restore volume {volume} from {name}"))?;
+    let started = request_restore(session, &volume, &RestoreVolume { snapshot: name.to_owned(), group }).await?;
+    let restored = wait_restored(session, started).await?;
+    output::one(session.global.output, &restored, &volume, || format!("{volume}\n"))
+}
+
+/// Starts a restore. Repeats the request until `--timeout` while a snapshot is moving to the volume's node.
+pub async fn request_restore(session: &mut Session, volume: &str, body: &RestoreVolume) -> Result<Volume> {
+    let path = format!("{}/restore", path(session, volume));
+    if session.global.dry_run {
+        return session.write(Method::POST, &path, body).await;
+    }
+    let started = Instant::now();
+    loop {
+        match session.client.send(Method::POST, &path, body).await {
+            Err(failure) if failure.refusal.code == SNAPSHOT_IN_TRANSIT => {
+                if started.elapsed() >= session.global.timeout {
+                    return Err(CliError { exit: Exit::Timeout, ..failure.into() });
+                }
+                session.say(&failure.refusal.message);
+            }
+            result => return Ok(result?),
+        }
+    }
+}
+
+/// Waits for a restore to finish. Fails if a failover may have cancelled it.
+pub async fn wait_restored(session: &mut Session, started: Volume) -> Result<Volume> {
+    let epoch = started.epoch;
+    session.global.wait = true;
+    let volume = wait_ready(session, started).await?;
+    if volume.epoch != epoch {
+        let message = format!("volume {} moved during the restore and may have its previous content", volume.name);
+        return Err(CliError::new(Exit::Conflict, message).hint("repeat the restore"));
+    }
+    Ok(volume)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_deletion_cost_includes_the_forecast_of_the_node() {
+        let volume = json!({
+            "tenant": "default", "name": "data", "id": "", "size_bytes": 1 << 30, "ready": true, "copies_wanted": 0,
+            "every_ms": 1, "copies": [], "machines": [], "created_ms": 0, "revision": 1,
+            "on_delete": {"restorable": false, "message": "The content cannot be restored"}
+        });
+        assert_eq!(
+            deletion_cost(&serde_json::from_value(volume).unwrap(), &["before"], 0),
+            "data has 1 GiB, 0 copies and no scheduled backups (its snapshots stay: before). The content cannot be restored"
+        );
+    }
+}

@@ -1,0 +1,176 @@
+//! Destructive commands name their cost and keep the last good copy.
+
+use serde_json::Value;
+use smartnode_tests::hosts::SmallDisk;
+use smartnode_tests::machines::IDLE;
+use smartnode_tests::{Cluster, Reply, poll};
+
+fn run(cluster: &Cluster, line: &str) -> Reply {
+    cluster.cli(0, &line.split(' ').collect::<Vec<_>>())
+}
+
+fn volume(cluster: &Cluster, name: &str) -> Value {
+    cluster.say(&format!("volume inspect {name} -o json")).json()
+}
+
+/// Creates a volume with one copy, and a machine of the same name that writes `first` to it.
+fn create(cluster: &Cluster, name: &str, node: &str) {
+    cluster.say(&format!("volume create {name} --size 16MiB --copies 1 --every 1s"));
+    cluster.create(0, name, &["--node", node, "-v", &format!("{name}:/data")], IDLE);
+    cluster.say(&format!("machine update {name} --node none"));
+    write(cluster, name, "first");
+}
+
+fn write(cluster: &Cluster, machine: &str, word: &str) {
+    cluster.exec(0, machine, &["/bin/sh", "-c", &format!("echo {word} | dd of=/data/word conv=fsync")]).ok();
+}
+
+fn read(cluster: &Cluster, machine: &str) -> String {
+    cluster.exec(0, machine, &["/bin/cat", "/data/word"]).ok().stdout.trim().to_owned()
+}
+
+/// The id of the volume's content that a node retains.
+fn retained(cluster: &Cluster, name: &str, node: &str) -> Option<String> {
+    let list = cluster.get(0, "/v1/kept-volumes")?;
+    let entry = list["items"].as_array()?.iter().find(|entry| entry["volume"] == name && entry["node"] == node)?;
+    Some(entry["id"].as_str()?.to_owned())
+}
+
+fn undelete(cluster: &Cluster, name: &str, node: &str) -> Reply {
+    let (id, _) = poll::until(&format!("{node} retains {name}"), || retained(cluster, name, node));
+    cluster.say(&format!("volume kept restore {id} --yes"))
+}
+
+fn undelete_restores_protection(cluster: &Cluster) {
+    let [key, target] = ["key", "repository"].map(|name| cluster.path(name).display().to_string());
+    cluster.run_on(0, "mkdir", &[&target]).ok();
+    cluster.say(&format!("volume backups key {key}"));
+    cluster.say(&format!("volume backup db --to {target} --key {key} --every 1h"));
+    poll::until("the first backup is complete", || volume(cluster, "db")["backups"]["last_ms"].as_u64());
+    cluster.say("machine delete db --yes --wait");
+    cluster.say("volume delete db --yes");
+    let reply = undelete(cluster, "db", "n2");
+    let restored = volume(cluster, "db");
+    assert!(restored["copies_wanted"] == 1 && restored["backups"]["to"] == target, "{restored}");
+    reply.expect(0, &["copies: 1, backup schedule: resumed, snapshots: 1"]);
+    cluster.copied(0, "db", 0);
+    run(cluster, "snapshot restore before --yes").expect(0, &["discards all later writes to db"]);
+}
+
+fn copies_cover_new_volumes(cluster: &Cluster) {
+    cluster.create(0, "app", &["--node", "n1", "--copies", "1", "-v", "logs:/logs"], IDLE);
+    let mounts = r#"volumes=["app-disk:/","logs:/logs","later:/later"]"#;
+    poll::until("the machine accepts another volume", || {
+        (cluster.cli(0, &["machine", "update", "app", "--set", mounts]).code == 0).then_some(())
+    });
+    for name in ["logs", "later"] {
+        assert_eq!(volume(cluster, name)["copies_wanted"], 1, "{name}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn snapshots_and_protection_survive_moves_deletion_and_a_full_disk() {
+    let mut cluster = Cluster::hosts(2, "undelete");
+    let _disk = SmallDisk::mount(&cluster.lab.host(1).data_dir, 256);
+    cluster.form();
+    cluster.pack(0);
+    create(&cluster, "db", "n1");
+    cluster.say("snapshot create db before");
+    write(&cluster, "db", "second");
+    cluster.say("machine move db --to n2 --wait");
+    cluster.say("machine stop db --wait");
+    cluster.say("snapshot restore before --dry-run");
+    assert_eq!(volume(&cluster, "before")["node"], "n1");
+    cluster.say("snapshot restore before --yes");
+    cluster.say("machine start db --wait");
+    assert_eq!(read(&cluster, "db"), "first");
+
+    undelete_restores_protection(&cluster);
+    cluster.copied(0, "db", 0);
+
+    // Leaves 4 MiB, so that the ledger keeps working.
+    let data = cluster.lab.host(1).data_dir.display();
+    let fill = format!("fallocate -l $(($(stat -f -c '%a * %S' {data}) - 4194304)) {data}/filler");
+    cluster.run_on(1, "sh", &["-c", &fill]).ok();
+    poll::until("the full disk is reported", || {
+        let reply = run(&cluster, "snapshot delete before --dry-run");
+        reply.stderr.contains("cannot be restored after deletion: the disk of n2 is nearly full").then_some(())
+    });
+    cluster.say("volume delete db --yes");
+    undelete(&cluster, "db", "n1");
+    copies_cover_new_volumes(&cluster);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn commands_during_an_outage_keep_the_last_copy() {
+    let mut cluster = Cluster::of(3, "outage");
+    cluster.pack(0);
+    for name in ["db", "old", "live"] {
+        create(&cluster, name, "n3");
+    }
+    cluster.say("snapshot create db before");
+    write(&cluster, "db", "second");
+    cluster.say("machine stop db --wait");
+    cluster.say("machine delete old --yes --wait");
+    cluster.saved(0, "db");
+    cluster.copied(0, "live", 0);
+    let (_, holder) = cluster.copied(0, "old", 0);
+
+    cluster.kill_host(2);
+    cluster.say("volume delete old --yes");
+    run(&cluster, "snapshot restore before --yes").expect(5, &["n3 is unreachable", "copies are unchanged"]);
+    undelete(&cluster, "old", &holder);
+    cluster.say("machine start db");
+    cluster.wait_elsewhere(0, "db", 2);
+    assert_eq!(read(&cluster, "db"), "second");
+
+    // With a copy elsewhere, no sync to the returning node triggers the retention.
+    cluster.wait_elsewhere(0, "live", 2);
+    poll::until("the failover is complete", || (volume(&cluster, "live")["ready"] == true).then_some(()));
+    cluster.copied(0, "live", 0);
+    cluster.start(2);
+    cluster.wait_ready(2);
+    cluster.wait_alive(0, 3);
+    poll::until("n3 has caught up", || cluster.get(2, "/v1/tenants/default"));
+    assert!((0..5).any(|_| retained(&cluster, "live", "n3").is_some()), "the last writes are not listed");
+
+    cluster.create(0, "single", &["--node", "n3", "-v", "single:/data"], IDLE);
+    poll::until("the volume is ready", || (volume(&cluster, "single")["ready"] == true).then_some(()));
+    cluster.kill_host(1);
+    cluster.kill_host(2);
+    let recover = ["recover", "--quorum-lost", "--dead", "n2", "--dead", "n3", "--dry-run"];
+    let (plan, _) =
+        poll::until("the quorum is lost", || Some(cluster.cli_stale(0, &recover)).filter(|reply| reply.code == 0));
+    for label in ["lost volumes", "cannot start"] {
+        let is_named = plan.stdout.lines().any(|line| line.starts_with(label) && line.contains("default/single"));
+        assert!(is_named, "{}", plan.stdout);
+    }
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_cluster_restore_warns_about_credentials_and_missing_usage() {
+    let mut cluster = Cluster::hosts(2, "revived");
+    cluster.init();
+    let [key, target] = ["key", "repository"].map(|name| cluster.path(name).display().to_string());
+    cluster.run_on(0, "mkdir", &[&target]).ok();
+    cluster.say(&format!("volume backups key {key}"));
+    for line in ["token create", "token create --api --role auditor", "member add ben --role viewer"] {
+        cluster.say(line);
+    }
+    cluster.say(&format!("backup --to {target} --key {key}"));
+    cluster.kill_host(0);
+
+    let host = cluster.lab.host(1);
+    let (data, listen) = (host.data_dir.display().to_string(), format!("{}:7420", host.address));
+    let source = ["restore", "--from", &target, "--key", &key];
+    for flags in [&["--check"][..], &["--data-dir", &data, "--name", "n2", "--listen", &listen, "--even-if-alive"]] {
+        let reply = cluster.cli(1, &[&source[..], flags].concat());
+        reply.expect(0, &["1 API token, even if revoked", "join token", "1 member"]);
+    }
+    cluster.start(1);
+    cluster.wait_ready(1);
+    cluster.cli(1, &["usage"]).expect(0, &["usage is missing for about"]);
+}
