@@ -12,12 +12,14 @@ mod access;
 mod answer;
 mod deploy;
 mod door;
+mod origin;
 mod policy;
 mod secret;
 mod service;
 mod setting;
 mod trouble;
 mod volume;
+mod volume_group;
 mod wall;
 
 use std::fmt;
@@ -37,12 +39,17 @@ pub use access::*;
 pub use answer::*;
 pub use deploy::*;
 pub use door::*;
+pub use origin::{OriginChange, OriginChangeV1, SetOrigin, SetOriginV1};
 pub use policy::*;
 pub use secret::*;
 pub use service::*;
 pub use setting::*;
 pub use trouble::*;
-pub use volume::{MountVolume, MountVolumeV1, RestoreKept, RestoreKeptV1, VolumeCommand, VolumeCommandV1};
+pub use volume::{
+    MountVolume, MountVolumeV1, RestoreKept, RestoreKeptV1, UNDELETE_LEVEL, Undelete, UndeleteV1, VolumeCommand,
+    VolumeCommandV1,
+};
+pub use volume_group::{GroupAction, GroupActionV1, GroupCommand, GroupCommandV1};
 pub use wall::*;
 
 /// A cluster CA: certificate and private key.
@@ -707,6 +714,11 @@ impl ActorV1 {
     /// The fabric itself, on `node`.
     pub fn fabric(node: NodeId) -> Self {
         ActorV1 { node, subject: "fabric".into(), tenant: None }
+    }
+
+    /// Whether a node made the request for itself, and not for a client.
+    pub fn is_fabric(&self) -> bool {
+        self.subject == "fabric"
     }
 }
 

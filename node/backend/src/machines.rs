@@ -45,17 +45,33 @@ impl NodeBackend {
         Ok((record, placement.node))
     }
 
-    async fn view(&self, record: MachineRecord) -> MachineView {
+    pub(super) async fn view(&self, record: MachineRecord) -> MachineView {
         let mut observed = observe(&self.cluster, &self.hosting, std::slice::from_ref(&record)).await;
         let status = observed.statuses.remove(&record.id);
         views::machine(&self.cluster, record, status)
     }
 
-    /// The machine as the ledger has it after a write. If this node's replica lacks the machine, because it is behind
-    /// or the machine is gone already, returns `known`: a write that succeeded must not end in an error.
-    pub(super) async fn written(&self, known: MachineRecord) -> MachineView {
+    /// The machine as a write left it. If this node's replica lacks the machine, because it is behind
+    /// or the machine is gone already, uses `known`: a write that succeeded must not end in an error.
+    pub(super) fn written_record(&self, outcome: &Outcome, known: MachineRecord) -> MachineRecord {
         let found = self.cluster.ledger.read(|state| state.machines.get(&known.id).cloned());
-        self.view(found.unwrap_or(known)).await
+        let is_gone = found.is_none() && known.desired == Desired::Deleted;
+        let record = self.cluster.ledger.as_written(outcome, found.unwrap_or(known));
+        MachineRecord { placement: record.placement.filter(|_| !is_gone), ..record }
+    }
+
+    /// The same, with the machine's current status.
+    pub(super) async fn written(&self, outcome: &Outcome, known: MachineRecord) -> MachineView {
+        self.view(self.written_record(outcome, known)).await
+    }
+
+    /// The machine that a write addresses. A repeated request finds its machine even after that was deleted.
+    pub(super) fn write_target(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineRecord> {
+        self.record(tenant, name).or_else(|not_found| {
+            let actor = self.actor(&write.caller)?;
+            let matches = |record: &MachineRecord| record.tenant == *tenant && record.name == *name;
+            write.idempotency.and_then(|key| self.cluster.ledger.written_with(&actor, key, matches)).ok_or(not_found)
+        })
     }
 
     /// Places the machine from the node that received the request. If that node dies first, the caretaker does it.
@@ -91,10 +107,8 @@ impl MachineBackend for NodeBackend {
             spec: Box::new(self.with_default_network(write, tenant, &new.spec).await?),
             desired: new.desired,
         };
-        let id = match self.write(write, command).await? {
-            Outcome::Created { id, .. } => id,
-            other => return Err(unexpected(&other)),
-        };
+        let outcome = self.write(write, command).await?;
+        let Outcome::Created { id, .. } = outcome else { return Err(unexpected(&outcome)) };
         let (key, image) = ((id, tenant.clone(), new.name), self.digest_of(tenant, &new.spec.image));
         let made = MachineRecord::new(key, new.spec, image, self.cluster.now_ms());
         let known = MachineRecord { desired: new.desired, ..made };
@@ -103,11 +117,12 @@ impl MachineBackend for NodeBackend {
             return Ok(views::machine(&self.cluster, MachineRecord { waiting, ..known }, None));
         }
         self.place(id).await;
-        Ok(self.written(known).await)
+        Ok(self.written(&outcome, known).await)
     }
 
     async fn list_machines(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<MachineView>> {
         self.fresh(read).await?;
+        let age = self.read_age();
         self.check_tenant(tenant)?;
         let node =
             query.node.as_deref().map(|node| views::find_node(&self.cluster, node)).transpose()?.map(|node| node.id);
@@ -133,26 +148,26 @@ impl MachineBackend for NodeBackend {
         });
         let views = matching.map(|view| (view.record.name.to_string(), view));
         let mut page = self.page(query, views.collect::<Vec<_>>().into_iter());
-        page.unreachable = observed.unreachable;
+        (page.unreachable, page.staleness_ms) = (observed.unreachable, age.ms());
         Ok(page)
     }
 
     async fn machine(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<MachineView>> {
         self.fresh(read).await?;
+        let age = self.read_age();
         let record = self.record(tenant, name)?;
         let mut observed = observe(&self.cluster, &self.hosting, std::slice::from_ref(&record)).await;
         let status = observed.statuses.remove(&record.id);
-        let mut one = self.one(views::machine(&self.cluster, record, status));
-        one.unreachable = observed.unreachable;
-        Ok(one)
+        let item = views::machine(&self.cluster, record, status);
+        Ok(One { item, staleness_ms: age.ms(), unreachable: observed.unreachable })
     }
 
     async fn set_desired(&self, write: &Write, tenant: &Name, name: &Name, desired: Desired) -> Result<MachineView> {
-        let record = self.record(tenant, name)?;
+        let record = self.write_target(write, tenant, name)?;
         let runs = desired == Desired::Running && record.desired == Desired::Running;
         let over = if runs { self.run_that_is_over(&record).await } else { None };
         let command = Command::SetDesired { machine: record.id, desired, over, expected_revision: write.if_revision };
-        self.write(write, command).await?;
+        let outcome = self.write(write, command).await?;
         if desired == Desired::Deleted
             && !write.dry_run
             && let Some(owner) = record.placement
@@ -163,18 +178,17 @@ impl MachineBackend for NodeBackend {
         }
         // The ledger removes a machine without a node at once. Its last view then comes from this record, and names no node.
         let placement = record.placement.filter(|_| desired != Desired::Deleted);
-        Ok(self.written(MachineRecord { desired, placement, ..record }).await)
+        Ok(self.written(&outcome, MachineRecord { desired, placement, ..record }).await)
     }
 
     async fn update_labels(&self, write: &Write, tenant: &Name, name: &Name, labels: Labels) -> Result<MachineView> {
-        let record = self.record(tenant, name)?;
+        let record = self.write_target(write, tenant, name)?;
         let gone = record.spec.labels.keys().filter(|key| !labels.contains_key(*key)).cloned().collect();
         let patch = LabelPatch { set: labels, remove: gone };
         let command = Command::UpdateLabels { machine: record.id, patch, expected_revision: write.if_revision };
-        self.write(write, command).await?;
+        let outcome = self.write(write, command).await?;
         // Labels are only in the ledger, so the owner is not asked.
-        let found = self.cluster.ledger.read(|state| state.machines.get(&record.id).cloned());
-        Ok(views::machine(&self.cluster, found.unwrap_or(record), None))
+        Ok(views::machine(&self.cluster, self.written_record(&outcome, record), None))
     }
 
     async fn update_machine(
@@ -184,30 +198,33 @@ impl MachineBackend for NodeBackend {
         name: &Name,
         change: MachineChange,
     ) -> Result<MachineView> {
-        let record = self.record(tenant, name)?;
+        let record = self.write_target(write, tenant, name)?;
         let MachineChange { spec, restart, pull, keep_disk } = change;
         let image = match spec.image == record.spec.image && !pull {
             true => record.image,
             false => self.digest_of(tenant, &spec.image),
         };
+        if image != record.image && image != Default::default() && !keep_disk && record.epoch > 0 {
+            super::guest_image::check_new_image("machine", name.as_str(), &record.spec, &spec)?;
+        }
         let revision = write.if_revision.unwrap_or(record.revision);
         let wanted = self.with_default_network(write, tenant, &spec).await?;
         let update = Box::new(MachineUpdate { spec: wanted, restart, pull, keep_disk });
-        self.write(write, Command::UpdateMachine { machine: record.id, update, revision }).await?;
+        let outcome = self.write(write, Command::UpdateMachine { machine: record.id, update, revision }).await?;
         let known = MachineRecord { spec, image, ..record };
         if write.dry_run {
             return Ok(views::machine(&self.cluster, known, None));
         }
         // A machine that fitted on no node may be smaller now.
         self.place(known.id).await;
-        Ok(self.written(known).await)
+        Ok(self.written(&outcome, known).await)
     }
 
     async fn restart(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
-        let record = self.record(tenant, name)?;
+        let record = self.write_target(write, tenant, name)?;
         let command = Command::RestartMachine { machine: record.id, expected_revision: write.if_revision };
-        self.write(write, command).await?;
-        Ok(self.written(record).await)
+        let outcome = self.write(write, command).await?;
+        Ok(self.written(&outcome, record).await)
     }
 
     async fn closed_ports(&self, machine: &MachineRecord) -> Option<String> {

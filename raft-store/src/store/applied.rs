@@ -1,5 +1,6 @@
 //! The state of the ledger with its position in the log: the data that `apply` changes and that a snapshot contains.
 
+use super::results::Results;
 use crate::state::State;
 use crate::types::{LogId, StoredMembership};
 
@@ -9,6 +10,8 @@ pub(crate) struct Machine {
     pub(crate) state: State,
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: StoredMembership,
+    /// A cache that snapshots do not contain.
+    pub(crate) results: Results,
 }
 
 impl Machine {

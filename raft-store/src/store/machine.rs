@@ -140,10 +140,13 @@ impl Shared {
                 let context = EntryContext::of(id.index, term_of(&id), &envelope);
                 let result = machine.state.apply(context, &envelope);
                 self.note_outcome(&envelope, result.is_ok());
+                if let Ok(outcome) = &result {
+                    machine.results.record(&machine.state, &envelope, outcome);
+                }
                 // Nobody may be listening.
                 let _ = self.events.send(AppliedEntry {
                     index: id.index,
-                    at_ms: machine.state.settings.at_ms,
+                    at_ms: machine.state.now_ms(),
                     verb: envelope.command.verb(),
                     about: envelope.command.about(),
                     subject: envelope.actor.subject,

@@ -24,6 +24,7 @@ mod memory;
 #[cfg(test)]
 mod queue_tests;
 mod records;
+mod results;
 mod snapshots;
 #[cfg(test)]
 mod suite;
@@ -55,6 +56,7 @@ pub use machine::AppliedEntry;
 pub(crate) use machine::{Raft, Shared, StateMachine};
 use memory::{Destination, Memory, Taken};
 use records::record;
+pub use results::Versioned;
 pub(crate) use snapshots::encode_state;
 
 /// The open database, its journal, and the data of both that is kept in memory. Clones share everything.

@@ -71,7 +71,12 @@ pub(crate) fn decode_machine(meta: &SnapshotMeta, snapshot: &SnapshotData) -> Re
         return Err(bad(&"its last record is cut short"));
     }
     let state = reader.finish().map_err(|cause| bad(&cause))?;
-    Ok(Machine { state, applied: meta.last_log_id, membership: meta.last_membership.clone() })
+    Ok(Machine {
+        state,
+        applied: meta.last_log_id,
+        membership: meta.last_membership.clone(),
+        results: Default::default(),
+    })
 }
 
 impl Store {
