@@ -19,7 +19,7 @@ use fabric::rpc::{Peer, Refusal};
 use fabric::wire;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use super::messages::{PAGE, PageRequestV1, PageV1, SubjectV1};
+use super::messages::{DATED_PAGE, PAGE, PageAgeV1, PageRequestV1, PageV1, SubjectV1};
 use super::{Inner, Ledger, LedgerError, Part, Replica};
 use crate::codes;
 use crate::feed::{self, Blob, Frames, LedgerMember, Mine, Published};
@@ -32,6 +32,9 @@ use crate::tuning::{
 };
 use crate::types::Member;
 use crate::witness;
+
+/// The feature level from which members report the age of their pages.
+const DATED_PAGE_LEVEL: u32 = 5;
 
 /// The request for the next page.
 struct Want {
@@ -107,7 +110,7 @@ impl Inner {
     }
 
     /// Serves [`PAGE`].
-    pub(super) async fn serve_page(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+    pub(super) async fn serve_page(&self, peer: Peer, body: &[u8]) -> Result<PageV1, Refusal> {
         let asked: PageRequestV1 =
             wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
         if self.part() == Part::Spare {
@@ -133,7 +136,44 @@ impl Inner {
         if blob.at < asked.known {
             return Err(Refusal::new(codes::BEHIND, "this node's copy is older than what you have"));
         }
-        Ok(wire::encode(&page(&blob, &asked)))
+        Ok(page(&blob, &asked))
+    }
+
+    /// Serves [`DATED_PAGE`].
+    pub(super) async fn serve_dated_page(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+        let (received, before) = (Instant::now(), self.current_at());
+        let page = self.serve_page(peer, body).await?;
+        let after = self.current_at();
+        let is_latest = page.at == self.shared.read().at();
+        let age =
+            if is_latest { after.map(|at| at.elapsed()) } else { before.map(|at| at.elapsed() + FULL_COPY_EVERY) };
+        // Later pages come from a blob of unknown age.
+        let age_ms = age.filter(|_| page.offset == 0).map(|age| age.as_millis() as u64);
+        let mut response = wire::encode(&page);
+        response.extend(wire::encode(&PageAgeV1 { held_ms: received.elapsed().as_millis() as u64, age_ms }));
+        Ok(response)
+    }
+
+    /// Fetches one page, and records when its index was current.
+    async fn fetch_page(&self, target: NodeId, request: &PageRequestV1, deadline: Duration) -> Option<PageV1> {
+        let kind = if self.feature_level() >= DATED_PAGE_LEVEL { DATED_PAGE } else { PAGE };
+        let sent = Instant::now();
+        let response = self.rpc.call(target, kind, wire::encode(request), deadline).await.ok()?;
+        let mut frames = Frames(&response);
+        let page: PageV1 = wire::decode(frames.next()?.ok()?).ok()?;
+        let age = match frames.next() {
+            Some(frame) => {
+                let PageAgeV1 { held_ms, age_ms } = wire::decode(frame.ok()?).ok()?;
+                let transit = sent.elapsed().saturating_sub(Duration::from_millis(held_ms));
+                age_ms.map(|age_ms| Duration::from_millis(age_ms) + transit)
+            }
+            // A member that has had no leader for longer refuses the request.
+            None => Some(CUT_OFF),
+        };
+        if let Some(at) = age.and_then(|age| Instant::now().checked_sub(age)) {
+            self.record_current(page.at.1, at);
+        }
+        Some(page)
     }
 
     async fn wait_for(&self, index: u64) -> Result<(), Refusal> {
@@ -208,8 +248,7 @@ impl Inner {
         let mut bytes: Vec<u8> = Vec::new();
         let deadline = want.wait + PAGE_TIMEOUT;
         loop {
-            let answer = self.rpc.call(target, PAGE, wire::encode(&request), deadline).await.ok()?;
-            let page: PageV1 = wire::decode(&answer).ok()?;
+            let page = self.fetch_page(target, &request, deadline).await?;
             if page.at < want.known || page.total > REPLICA_BYTES_MAX {
                 return None;
             }

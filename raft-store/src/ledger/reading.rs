@@ -45,8 +45,10 @@ impl Inner {
     pub(super) async fn read_index(&self, deadline: Instant) -> Result<u64, LedgerError> {
         let mut pause = RETRY_MIN;
         loop {
+            let started = Instant::now();
             let found = timeout_at(deadline, self.try_read_index()).await;
             if let Ok(Some(index)) = found {
+                self.record_current(index, started);
                 return Ok(index);
             }
             if Instant::now() + pause >= deadline {

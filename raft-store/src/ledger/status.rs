@@ -51,14 +51,14 @@ pub struct LedgerStatus {
     pub tolerance: Option<u32>,
     /// The same in words for people: `losing n1 stops writes: add a third node`.
     pub tolerance_words: String,
-    /// How old this node's replica may be: the time since it last heard a leader. None when it never has.
+    /// Time since the last contact with a leader, if any. The state may be older: see [`Ledger::state_age`].
     pub staleness: Option<Duration>,
     /// Why this node's ledger stopped, if it did.
     pub halted: Option<String>,
 }
 
 impl Ledger {
-    /// How old this node's replica may be; see [`LedgerStatus::staleness`].
+    /// Time since the last contact with a leader; see [`LedgerStatus::staleness`].
     pub fn staleness(&self) -> Option<Duration> {
         self.inner.staleness()
     }

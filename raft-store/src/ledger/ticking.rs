@@ -93,6 +93,7 @@ pub(super) async fn drive(inner: Weak<Inner>) {
             let metrics = metrics.borrow_watched();
             (metrics.state, metrics.vote.leader_id.term, metrics.current_leader.map(|leader| leader.0))
         };
+        ledger.record_leadership();
         ledger.pace.term(term);
         let stretch = ledger.pace.stretch();
         told.tell(leader.map(|leader| (leader, term)), stretch);

@@ -160,7 +160,7 @@ pub async fn decide(context: &Context, tenant: &Name, host: &str, knock: KnockV1
             state.policy(PolicyKind::Door, Some(tenant), host).and(state.tenants.get(tenant)).map(|it| it.created_ms);
         (made_ms, state.provider().map(|provider| (provider.clone(), registration(state, provider))))
     });
-    let is_current = ledger.staleness().is_some_and(|age| age < REPLICA_AGE_MAX);
+    let is_current = ledger.state_age().is_some_and(|age| age < REPLICA_AGE_MAX);
     let made_ms = made_ms
         .filter(|_| is_current)
         .ok_or_else(|| Refusal::new("not-ready", "this node does not know that login"))?;

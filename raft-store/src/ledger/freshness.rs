@@ -1,0 +1,149 @@
+//! The age of the state that readers on this node see.
+//!
+//! Each piece of evidence has the form "at this instant, no entry after this index was committed", and counts once that
+//! index is visible here. Heartbeats are evidence only while they arrive without a gap: after a partition they may have
+//! waited in a queue, or come from a deposed leader. A read index then has to confirm the leader first.
+
+use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use openraft::Instant as _;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::{Inner, Ledger};
+use crate::tuning::READ_TIMEOUT;
+use crate::types::term_of;
+
+/// A longer silence of the leader is a gap.
+const GAP: Duration = Duration::from_millis(500);
+/// Most evidence that waits for its index. Beyond that, the newest is replaced.
+const PENDING_MAX: usize = 16;
+
+#[derive(Debug, Default)]
+pub(super) struct Freshness {
+    current_at: Option<Instant>,
+    pending: Vec<(u64, Instant)>,
+    /// The last heartbeat in the unbroken sequence since a read index.
+    contact: Option<Instant>,
+}
+
+impl Freshness {
+    fn record(&mut self, index: u64, at: Instant, visible: u64) {
+        self.current_at(visible);
+        self.pending.truncate(PENDING_MAX - 1);
+        self.pending.push((index, at));
+    }
+
+    /// Returns false if the heartbeat follows a gap.
+    fn heartbeat(&mut self, committed: u64, now: Instant, visible: u64) -> bool {
+        self.contact = self.contact.filter(|last| now - *last <= GAP).map(|_| now);
+        if self.contact.is_some() {
+            self.record(committed, now, visible);
+        }
+        self.contact.is_some()
+    }
+
+    /// The last instant at which the state at index `visible` is known to have been current.
+    fn current_at(&mut self, visible: u64) -> Option<Instant> {
+        let reached = self.pending.extract_if(.., |(index, _)| *index <= visible).map(|(_, at)| at).max();
+        self.current_at = self.current_at.max(reached);
+        self.current_at
+    }
+}
+
+impl Ledger {
+    /// The age of the state that [`Ledger::read`] shows: it has every write that was acknowledged earlier. None if it has
+    /// not been current since this node started.
+    pub fn state_age(&self) -> Option<Duration> {
+        self.inner.current_at().map(|at| at.elapsed())
+    }
+}
+
+impl Inner {
+    fn freshness(&self) -> MutexGuard<'_, Freshness> {
+        self.freshness.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The index of [`Ledger::read_at`]. Does not lock the state, since callers may hold that lock.
+    fn visible_index(&self) -> u64 {
+        let applied = if self.shared.is_blind() { 0 } else { *self.shared.applied.borrow() };
+        let fetched = self.replica().clone();
+        let copy = fetched.or_else(|| self.fed().filter(|_| applied == 0));
+        copy.map_or(0, |copy| copy.at.1).max(applied)
+    }
+
+    pub(super) fn current_at(&self) -> Option<Instant> {
+        self.record_leadership();
+        let visible = self.visible_index();
+        self.freshness().current_at(visible)
+    }
+
+    /// Records that no entry after `index` was committed at `at`.
+    pub(super) fn record_current(&self, index: u64, at: Instant) {
+        let visible = self.visible_index();
+        self.freshness().record(index, at, visible);
+    }
+
+    /// A leader is current as of its last quorum, once it has applied an entry of its own term.
+    pub(super) fn record_leadership(&self) {
+        if !self.leads() {
+            return;
+        }
+        let age = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let alone = metrics.membership_config.voter_ids().count() == 1;
+            let age = if alone { Some(Duration::ZERO) } else { metrics.last_quorum_acked.map(|at| at.elapsed()) };
+            age.filter(|_| metrics.last_applied.is_some_and(|id| term_of(&id) == metrics.current_term))
+        };
+        if let Some(at) = age.and_then(|age| Instant::now().checked_sub(age)) {
+            self.record_current(0, at);
+        }
+    }
+
+    /// Records the commit index of a leader's append.
+    pub(super) fn record_heartbeat(&self, committed: u64) {
+        let visible = self.visible_index();
+        if !self.shared.is_blind() && !self.freshness().heartbeat(committed, Instant::now(), visible) {
+            self.heartbeat_gap.notify_one();
+        }
+    }
+}
+
+/// Confirms the leader after each gap in its heartbeats.
+pub(super) async fn drive(inner: Weak<Inner>, gap: Arc<Notify>) {
+    loop {
+        gap.notified().await;
+        let Some(ledger) = inner.upgrade() else { return };
+        let (started, is_confirmed) = (Instant::now(), ledger.freshness().contact.is_some());
+        if !is_confirmed && ledger.read_index(started + READ_TIMEOUT).await.is_ok() {
+            ledger.freshness().contact = Some(started);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_heartbeat_counts_once_its_commit_index_is_applied() {
+        let start = Instant::now();
+        let at = |beat: u64| start + Duration::from_millis(100 * beat);
+        let mut freshness = Freshness { contact: Some(start), ..Freshness::default() };
+        assert!((1..=100).all(|beat| freshness.heartbeat(beat, at(beat), 0)));
+        assert_eq!(freshness.pending.len(), PENDING_MAX);
+        assert_eq!([0, 3, 100].map(|visible| freshness.current_at(visible)), [None, Some(at(3)), Some(at(100))]);
+    }
+
+    #[test]
+    fn heartbeats_after_a_gap_do_not_count() {
+        let start = Instant::now();
+        let mut freshness = Freshness { contact: Some(start), ..Freshness::default() };
+        assert!(freshness.heartbeat(7, start, 7));
+        assert!(!freshness.heartbeat(7, start + 10 * GAP, 7) && !freshness.heartbeat(7, start + 11 * GAP, 7));
+        assert_eq!(freshness.current_at(7), Some(start));
+    }
+}
