@@ -23,7 +23,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::limits::FEATURE_LEVEL;
 use crate::snapshot::{self, SnapshotEnd};
-use crate::state::{Settings, State};
+use crate::state::{LaterSettings, Settings, State, TimeCorrection};
 
 pub use doors::{Doors, Lead, LeadV1, LoginV1};
 pub use networks::{Further, FurtherV1, Neighbour, NeighbourV1, NetworkView};
@@ -129,7 +129,13 @@ pub struct Mine {
     pub members: Vec<LedgerMember>,
     /// Witnesses that vote.
     pub witnesses: Vec<NodeId>,
+    /// Corrections of cluster time, oldest first.
+    pub time_corrections: Vec<TimeCorrection>,
 }
+
+/// Corrections of cluster time.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TimeCorrectionsV1(Vec<TimeCorrection>);
 
 /// The first frame of a view: everything but machines, networks, ports and volumes.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -163,6 +169,7 @@ records!(
     MineHeadV1 = (161, 1),
     SavedViewV1 = (162, 1),
     WitnessesV1 = (593, 1),
+    TimeCorrectionsV1 = (624, 1),
     PublishedPortsV1 = (164, 1),
     PublishedUdpPortsV1 = (167, 1),
     PublishedProxyPortsV1 = (168, 1),
@@ -191,6 +198,7 @@ impl Mine {
             machines,
             members,
             witnesses: Vec::new(),
+            time_corrections: state.settings.later.time_corrections.clone(),
         }
     }
 
@@ -213,6 +221,9 @@ impl Mine {
         self.networks.iter().for_each(|network| network.encode(&mut out));
         if !self.witnesses.is_empty() {
             out.extend(wire::encode(&WitnessesV1(self.witnesses.clone())));
+        }
+        if !self.time_corrections.is_empty() {
+            out.extend(wire::encode(&TimeCorrectionsV1(self.time_corrections.clone())));
         }
         let kinds = self.published.chunk_by(|one, next| one.kind == next.kind);
         for some in kinds.flat_map(|ports| ports.chunks(PORTS_PER_FRAME)) {
@@ -242,7 +253,7 @@ impl Mine {
         }
         let (mut machines, mut networks) = (Vec::<MachineRecord>::new(), Vec::<NetworkView>::new());
         let (mut published, mut volumes, mut bounds) = (Vec::new(), Vec::new(), Vec::<TenantBounds>::new());
-        let mut witnesses = Vec::new();
+        let (mut witnesses, mut time_corrections) = (Vec::new(), Vec::new());
         for frame in frames {
             let frame = frame?;
             let kind = wire::verify(frame)?.0.kind;
@@ -250,6 +261,7 @@ impl Mine {
                 continue;
             }
             match kind {
+                TimeCorrectionsV1::TYPE => time_corrections = wire::decode::<TimeCorrectionsV1>(frame)?.0,
                 WitnessesV1::TYPE => witnesses = wire::decode::<WitnessesV1>(frame)?.0,
                 PublishedPortsV1::TYPE => published.extend(wire::decode::<PublishedPortsV1>(frame)?.0),
                 PublishedUdpPortsV1::TYPE => {
@@ -289,6 +301,7 @@ impl Mine {
             bounds: bounds.into_iter().map(|bounds| (bounds.tenant.clone(), bounds)).collect(),
             members: head.members,
             witnesses,
+            time_corrections,
         })
     }
 
@@ -300,9 +313,10 @@ impl Mine {
             feature_level: self.feature_level,
             index: self.at.1,
             at_ms: self.at_ms,
+            later: LaterSettings { time_corrections: self.time_corrections.clone(), ..LaterSettings::default() },
             ..Settings::default()
         };
-        let mut frames = vec![wire::encode(&settings)];
+        let mut frames: Vec<_> = snapshot::extended(std::iter::once(&settings)).collect();
         frames.extend(self.node.iter().map(wire::encode));
         frames.extend(self.networks.iter().map(|view| wire::encode(&view.network)));
         frames.extend(snapshot::extended(self.machines.iter()));

@@ -1,17 +1,70 @@
-//! The cluster's time: the stamps that leaders put into entries. Pure; the readings of clocks are arguments.
+//! Stamps and cluster time. Pure; the readings of clocks are arguments.
 //!
-//! A stamp is never smaller than an earlier one, even after a change of leader. Suppose that a leader's wall clock is
-//! behind the last stamp, because its predecessor's clock was set ahead and then corrected. It would use the same stamp
-//! until its own clock had caught up, and everything that waits for a certain time would wait that long. So stamps then
-//! advance with the monotonic clock instead.
+//! An entry's stamp is never smaller than an earlier one. Stamps advance with the monotonic clock, and jump forward only as
+//! far as the wall clocks of a majority of voters support. When that majority is behind, an entry corrects cluster time,
+//! which stays behind the stamps by a fixed offset from then on. See `docs/time.md`.
 
 use std::time::Duration;
+
+/// The feature level from which voters agree on the time. Below it, the leader stamps by its own clock.
+pub(crate) const TIME_LEVEL: u32 = 5;
+/// Cluster time may be this far ahead before it is corrected.
+pub(crate) const TOLERANCE_MS: u64 = 2_000;
+/// Clocks that are this close agree.
+const AGREEMENT_MS: u64 = 1_000;
+/// A sole voter follows a step of its wall clock only after this time.
+const STEP_HOLD: Duration = Duration::from_secs(60);
+
+/// The voters' wall clocks at one instant.
+#[derive(Debug)]
+pub(crate) struct Poll {
+    /// Number of voters, including witnesses and those that did not respond.
+    pub(crate) voters: usize,
+    /// The leader's clock, which is also among the readings if the leader votes.
+    pub(crate) own_ms: u64,
+    pub(crate) readings_ms: Vec<u64>,
+}
+
+impl Poll {
+    pub(crate) fn confirms_own_clock(&self) -> bool {
+        self.readings_ms.iter().filter(|ms| ms.abs_diff(self.own_ms) <= AGREEMENT_MS).count() > self.voters / 2
+    }
+
+    /// The leader's time if a majority confirms it. Otherwise the time nearest to `current_ms` that no majority is ahead of
+    /// or behind. None without readings of a majority.
+    pub(crate) fn agreed_ms(&self, current_ms: u64) -> Option<u64> {
+        if self.confirms_own_clock() {
+            return Some(self.own_ms);
+        }
+        let mut sorted = self.readings_ms.clone();
+        sorted.sort_unstable();
+        let (earliest, latest) = (sorted.iter().nth_back(self.voters / 2)?, sorted.get(self.voters / 2)?);
+        Some(current_ms.max(*earliest).min(*latest))
+    }
+}
+
+/// Suppresses short excursions of a wall clock that no other voter can check.
+#[derive(Debug, Default)]
+pub(crate) struct StepFilter {
+    since: Option<Duration>,
+}
+
+impl StepFilter {
+    /// Whether to follow a clock that differs from cluster time by `step_ms`.
+    pub(crate) fn accepts(&mut self, step_ms: u64, boottime: Duration) -> bool {
+        let since = self.since.unwrap_or(boottime);
+        self.since = (step_ms > TOLERANCE_MS && boottime < since + STEP_HOLD).then_some(since);
+        self.since.is_none()
+    }
+}
 
 /// The largest stamp that this node knows, and when it learned it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ClusterClock {
     stamp_ms: u64,
     at: Duration,
+    /// A clock that ran ahead of the leader's waits at this stamp instead of going back.
+    floor_ms: u64,
 }
 
 impl ClusterClock {
@@ -22,11 +75,29 @@ impl ClusterClock {
         }
     }
 
-    /// The cluster's time, Unix milliseconds, by this node's clocks.
+    /// The current stamp, Unix milliseconds, by this node's clocks.
     pub(crate) fn now(&self, wall_ms: u64, boottime: Duration) -> u64 {
         let passed = boottime.saturating_sub(self.at).as_millis() as u64;
         let gone_on = if self.stamp_ms == 0 { 0 } else { self.stamp_ms.saturating_add(passed) };
-        wall_ms.max(gone_on)
+        wall_ms.max(gone_on).max(self.floor_ms)
+    }
+
+    /// Adopts the leader's stamp, so that differences in clock rate do not accumulate.
+    pub(crate) fn follow(&mut self, stamp_ms: u64, boottime: Duration) {
+        let floor_ms = self.now(0, boottime);
+        if stamp_ms > floor_ms || floor_ms - stamp_ms > AGREEMENT_MS {
+            *self = ClusterClock { stamp_ms, at: boottime, floor_ms };
+        }
+    }
+
+    /// Advances the stamps so that cluster time is `time_ms`. Returns true if an entry must change the offset for that.
+    pub(crate) fn adjust(&mut self, time_ms: u64, offset_ms: u64, boottime: Duration) -> bool {
+        let stamp_ms = self.now(0, boottime);
+        // The offset ends when the time catches up with the stamps, as when clocks were set back by mistake.
+        let has_caught_up = offset_ms > 0 && time_ms.saturating_add(AGREEMENT_MS) >= stamp_ms;
+        let wanted_ms = time_ms.saturating_add(if has_caught_up { 0 } else { offset_ms });
+        (self.stamp_ms, self.at) = (stamp_ms.max(wanted_ms), boottime);
+        has_caught_up || stamp_ms.saturating_sub(wanted_ms) > TOLERANCE_MS
     }
 
     /// The stamp of the next entry.
@@ -49,6 +120,40 @@ mod tests {
 
     fn at(ms: u64) -> Duration {
         Duration::from_millis(ms)
+    }
+
+    #[test]
+    fn time_moves_only_as_far_as_a_majority_supports() {
+        // The leader's clock comes first. Cluster time is 5 o'clock.
+        let agreed = |voters, hours: &[u64]| {
+            let readings_ms: Vec<u64> = hours.iter().map(|hour| hour * HOUR_MS).collect();
+            Poll { voters, own_ms: readings_ms[0], readings_ms }.agreed_ms(5 * HOUR_MS).map(|ms| ms / HOUR_MS)
+        };
+        assert_eq!([agreed(3, &[7, 5, 5]), agreed(3, &[1, 5, 5]), agreed(5, &[7, 7, 5])], [Some(5); 3]);
+        assert_eq!([agreed(2, &[7, 5]), agreed(2, &[1, 5]), agreed(3, &[5, 9])], [Some(5); 3]);
+        assert_eq!([agreed(3, &[5, 3, 3]), agreed(2, &[1, 3]), agreed(1, &[3])], [Some(3); 3]);
+        assert_eq!([agreed(2, &[9, 6]), agreed(3, &[7])], [Some(6), None]);
+    }
+
+    #[test]
+    fn a_sole_voter_follows_only_a_lasting_step() {
+        let mut filter = StepFilter::default();
+        assert!(!filter.accepts(HOUR_MS, at(0)) && filter.accepts(3, at(5_000)));
+        assert!(!filter.accepts(HOUR_MS, at(70_000)) && !filter.accepts(HOUR_MS, at(129_000)));
+        assert!(filter.accepts(HOUR_MS, at(130_000)));
+    }
+
+    #[test]
+    fn stamps_never_decrease_when_time_is_adjusted() {
+        let mut clock = ClusterClock::default();
+        clock.saw(5 * HOUR_MS, at(0));
+        let mut adjust = |time: u64, offset: u64| {
+            (clock.adjust(time * HOUR_MS, offset * HOUR_MS, at(0)), clock.now(0, at(0)) / HOUR_MS)
+        };
+        let steps = [adjust(3, 0), adjust(3, 2), adjust(4, 2), adjust(6, 2)];
+        assert_eq!(steps, [(true, 5), (false, 5), (false, 6), (true, 6)]);
+        clock.follow(6 * HOUR_MS - 3_000, at(0));
+        assert_eq!([1_000, 4_000].map(|ms| clock.now(0, at(ms))), [6 * HOUR_MS, 6 * HOUR_MS + 1_000]);
     }
 
     #[test]

@@ -55,7 +55,9 @@ async fn ask(cluster: &Cluster, node: NodeId) -> Option<i64> {
 
 fn middle(mut ahead: Vec<i64>) -> Option<i64> {
     ahead.sort_unstable();
-    ahead.get(ahead.len() / 2).copied()
+    // Of two middle values the smaller difference counts: a host that agrees with one of two peers is in the majority.
+    let (upper, lower) = (*ahead.get(ahead.len() / 2)?, ahead[(ahead.len() - 1) / 2]);
+    Some(std::cmp::min_by_key(lower, upper, |ms| ms.unsigned_abs()))
 }
 
 #[cfg(test)]
@@ -65,6 +67,7 @@ mod tests {
     #[test]
     fn one_wrong_clock_among_three_does_not_count() {
         assert_eq!(middle(vec![3_600_000, 4, -2]), Some(4));
+        assert_eq!([middle(vec![3_600_000, 4]), middle(vec![-3_600_000, 4])], [Some(4); 2]);
         assert_eq!(middle(vec![]), None);
     }
 }

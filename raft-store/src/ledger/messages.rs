@@ -27,6 +27,29 @@ pub(crate) const RELAY: Kind = 110;
 pub(crate) const RELAY_READ_INDEX: Kind = 111;
 /// [`RENEW`] through another member, from a node that does not reach the leader.
 pub(crate) const RELAY_RENEW: Kind = 112;
+/// Reads a node's clocks.
+pub(crate) const TIME: Kind = 390;
+/// Like [`PAGE`], but a [`PageAgeV1`] follows the page.
+pub(crate) const DATED_PAGE: Kind = 391;
+
+/// The response to [`TIME`], in Unix milliseconds.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TimeV1 {
+    pub(crate) wall_ms: u64,
+    /// The current stamp; none until the node is synchronized.
+    pub(crate) stamp_ms: Option<u64>,
+}
+
+/// The age of a page's content.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PageAgeV1 {
+    /// Time between request and response at the server, by which the client bounds the time in transit.
+    pub(crate) held_ms: u64,
+    /// Age at the time of the response, if it is known.
+    pub(crate) age_ms: Option<u64>,
+}
+
+records!(TimeV1 = (622, 1), PageAgeV1 = (623, 1));
 
 /// Framed envelopes for the leader, whose actor is the sender.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -148,5 +171,5 @@ pub(crate) fn feed_decoders(body: &[u8]) {
         ($($record:ty),+ $(,)?) => { $( let _ = decode::<$record>(&framed::<$record>(body)); )+ };
     }
     feed!(ForwardV1, RelayV1, ForwardAnswerV1, ReadIndexV1, EmptyV1, RenewAnswerV1, JudgeV1, VerdictV1);
-    feed!(PageRequestV1, PageV1, RelayRenewV1);
+    feed!(PageRequestV1, PageV1, RelayRenewV1, TimeV1, PageAgeV1);
 }

@@ -7,6 +7,7 @@
 mod compacting;
 mod error;
 mod feeding;
+mod freshness;
 mod leasing;
 mod messages;
 mod reading;
@@ -14,6 +15,7 @@ mod recovery;
 mod serving;
 mod status;
 mod ticking;
+mod timekeeping;
 mod voting;
 mod writing;
 
@@ -29,7 +31,7 @@ use fabric::seams::{Clock, Disk, Entropy, Seams, draw};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::metrics::RaftServerMetrics;
-use tokio::sync::{Semaphore, broadcast, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, broadcast, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
@@ -41,6 +43,7 @@ pub const FILES: [&str; 4] = [crate::store::FILE, crate::store::JOURNAL, crate::
 /// Those of [`FILES`] that hold secrets.
 pub const SECRETS: [&str; 3] = [crate::store::FILE, crate::store::JOURNAL, crate::feed::FILE];
 
+pub use crate::store::Versioned;
 pub use leasing::Renewal;
 #[cfg(test)]
 pub(crate) use messages::feed_decoders;
@@ -54,7 +57,6 @@ use crate::network::{Network, Server};
 use crate::pace::clock::{Pace, Paced};
 use crate::state::State;
 use crate::store::{AppliedEntry, LogStore, Raft, Shared, StateMachine, Store};
-use crate::time::ClusterClock;
 use crate::tuning::{self, CLOSE_TIMEOUT, FORWARD_QUEUE, FORWARDS_IN_FLIGHT};
 use crate::types::{Member, TC};
 use crate::witness;
@@ -133,8 +135,9 @@ struct Inner {
     surroundings: Arc<dyn Surroundings>,
     address: String,
     role: Role,
-    /// The last time stamp that was assigned or applied.
-    time: Mutex<ClusterClock>,
+    time: Arc<timekeeping::Timekeeper>,
+    freshness: Mutex<freshness::Freshness>,
+    heartbeat_gap: Arc<Notify>,
     /// When a leader was last heard, and the leader that a peer last named.
     heard: Mutex<Heard>,
     forward: mpsc::Sender<writing::Pending>,
@@ -217,10 +220,7 @@ impl Registration {
             let starting =
                 Raft::new(Member(config.node), Arc::new(tuning::raft(snapshot_every)), network, log, machine);
             let started = Paced::scope(pace.clone(), seed, starting).await;
-            let raft = started.map_err(|error| match shared.halt.reason() {
-                Some(reason) => StartError::Halted(reason),
-                None => StartError::Halted(error.to_string()),
-            })?;
+            let raft = started.map_err(|it| StartError::Halted(shared.halt.reason().unwrap_or(it.to_string())))?;
             let view = Mine::load(&*seams.disk, config.node).unwrap_or_default();
             let seen = view.at.1.max(if shared.is_blind() { 0 } else { shared.read().applied_index() });
             let (forward, queue) = mpsc::channel(FORWARD_QUEUE);
@@ -239,7 +239,9 @@ impl Registration {
                 surroundings,
                 address: config.address,
                 role: config.role,
-                time: Mutex::default(),
+                time: Arc::default(),
+                freshness: Mutex::default(),
+                heartbeat_gap: Arc::default(),
                 heard: Mutex::default(),
                 forward,
                 forwards: Arc::new(Semaphore::new(FORWARDS_IN_FLIGHT)),
@@ -406,6 +408,8 @@ impl Inner {
         self.spawn(status::watch_halt(weak.clone()));
         self.spawn(voting::drive(weak.clone()));
         self.spawn(ticking::drive(weak.clone()));
+        self.spawn(timekeeping::drive(weak.clone(), self.time.clone()));
+        self.spawn(freshness::drive(weak.clone(), self.heartbeat_gap.clone()));
         self.spawn(leasing::drive(weak.clone()));
         if !self.shared.is_blind() {
             self.spawn(feeding::tell(weak.clone()));

@@ -304,7 +304,7 @@ impl Inner {
     fn found(&self, survey: &Survey) -> Recovery {
         let (applied, last_ms) = {
             let machine = self.shared.read();
-            (machine.applied_index(), machine.state.settings.at_ms)
+            (machine.applied_index(), machine.state.now_ms())
         };
         let last = survey.own.last.map_or(0, |last| last.index);
         Recovery {
@@ -362,6 +362,8 @@ pub fn restore<'a>(
     Box::pin(async move {
         let mut state = backup;
         let now_ms = seams.clock.wall().as_millis() as u64;
+        let backup_ms = state.now_ms();
+        crate::state::usage_gaps::record(&mut state.settings.later.usage_gaps, backup_ms, now_ms);
         let gone: BTreeSet<NodeId> = state.nodes.keys().copied().filter(|node| *node != founder.id).collect();
         let (term, index) = (next_epoch(term), next_epoch(state.settings.index));
         state.nodes.insert(founder.id, NodeRecord { admitted_ms: now_ms, revision: index, ..founder.clone() });
@@ -386,6 +388,7 @@ fn begin_epoch(
 ) -> Result<LogId, Refusal> {
     let ca = newest_ca(state)?;
     state.settings.epoch = epoch_of(term).max(state.settings.epoch + 1);
+    let at_ms = now_ms.saturating_add(state.stamp_offset_ms());
     let mut last = log_id(term, index);
     for node in gone {
         let tombstone = ca.tombstone(*node, now_ms);
@@ -396,7 +399,7 @@ fn begin_epoch(
         }
         last = log_id(term, last.index + 1);
         let command = Command::RemoveNode { node: *node, tombstone, force: true, expected_revision: None };
-        let envelope = Envelope { actor: actor.clone(), idempotency: None, at_ms: now_ms, command };
+        let envelope = Envelope { actor: actor.clone(), idempotency: None, at_ms, command };
         state.apply(EntryContext::of(last.index, term, &envelope), &envelope)?;
     }
     Ok(last)

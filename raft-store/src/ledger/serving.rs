@@ -4,11 +4,14 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::wire;
 
 use super::Inner;
-use super::messages::{FORWARD, JUDGE, PAGE, READ_INDEX, RELAY, RELAY_READ_INDEX, RELAY_RENEW, RENEW};
+use super::messages::{
+    DATED_PAGE, FORWARD, JUDGE, PAGE, READ_INDEX, RELAY, RELAY_READ_INDEX, RELAY_RENEW, RENEW, TIME,
+};
 use super::recovery::REACH;
-use crate::network::{APPEND, PRE_VOTE, SNAPSHOT, TRANSFER, VOTE};
+use crate::network::{APPEND, Appended, PRE_VOTE, SNAPSHOT, TRANSFER, VOTE};
 
 type Slot = Arc<OnceLock<Weak<Inner>>>;
 
@@ -36,11 +39,12 @@ where
 
 pub(super) fn register(router: &mut Router, slot: &Slot) {
     on(router, slot, APPEND, |ledger, peer, body| async move {
-        let (answer, led) = ledger.server.append(peer, &body).await?;
-        if led {
+        let Appended { response, from_leader, committed } = ledger.server.append(peer, &body).await?;
+        if from_leader {
             ledger.heard_leader(peer.id);
+            committed.into_iter().for_each(|index| ledger.record_heartbeat(index));
         }
-        Ok(answer)
+        Ok(response)
     });
     on(router, slot, VOTE, |ledger, peer, body| async move { ledger.server.vote(peer, &body, false).await });
     on(router, slot, PRE_VOTE, |ledger, peer, body| async move { ledger.server.vote(peer, &body, true).await });
@@ -53,6 +57,13 @@ pub(super) fn register(router: &mut Router, slot: &Slot) {
     on(router, slot, RENEW, |ledger, peer, body| async move { ledger.serve_renew(peer, &body).await });
     on(router, slot, RELAY_RENEW, |ledger, peer, body| async move { ledger.serve_relayed_renew(peer, &body).await });
     on(router, slot, JUDGE, |ledger, _, body| async move { ledger.serve_judge(&body) });
-    on(router, slot, PAGE, |ledger, peer, body| async move { ledger.serve_page(peer, &body).await });
+    on(
+        router,
+        slot,
+        PAGE,
+        |ledger, peer, body| async move { Ok(wire::encode(&ledger.serve_page(peer, &body).await?)) },
+    );
+    on(router, slot, DATED_PAGE, |ledger, peer, body| async move { ledger.serve_dated_page(peer, &body).await });
+    on(router, slot, TIME, |ledger, _, _| async move { Ok(ledger.serve_time()) });
     on(router, slot, REACH, |ledger, peer, body| async move { ledger.serve_reach(peer, &body) });
 }

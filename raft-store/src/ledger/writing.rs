@@ -6,8 +6,7 @@
 use futures_util::future::BoxFuture;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError, Weak};
-use std::time::Duration;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use fabric::extension;
@@ -30,8 +29,7 @@ use super::messages::{FORWARD, ForwardAnswerV1, ForwardV1, RELAY, RelayV1, Write
 use super::{Inner, Ledger, LedgerError, leasing};
 use crate::codes;
 use crate::command::{Actor, Command, Envelope, Outcome};
-use crate::store::Shared;
-use crate::time::ClusterClock;
+use crate::store::{Shared, Versioned};
 use crate::tuning::{
     FORWARD_BATCH, FORWARD_BYTES, FORWARD_TIMEOUT, RELAY_AFTER, RELAYED_TIMEOUT, RETRY_MAX, RETRY_MIN,
 };
@@ -100,23 +98,21 @@ impl Ledger {
         })
     }
 
-    /// The cluster's time, as Unix time, from the stamps of its entries alone. It is right even when this node's wall
-    /// clock is wrong, and behind when nothing was written since this node started.
-    pub fn time(&self) -> Duration {
-        let shown_ms = self.read(|state| state.settings.at_ms);
-        let mut clock = self.inner.cluster_clock();
-        clock.saw(shown_ms, self.inner.clock.boottime());
-        Duration::from_millis(clock.now(0, self.inner.clock.boottime()))
+    /// The version of `current` that the write with this outcome left. If that version is no longer cached, returns `current`
+    /// with the write's revision, so that a conditional write based on it cannot overwrite a later change.
+    pub fn as_written<T: Versioned>(&self, outcome: &Outcome, current: T) -> T {
+        self.inner.shared.read().results.as_written(outcome, current)
     }
 
-    /// The cluster's time, Unix milliseconds: the stamp that the next entry may get. It advances without entries, too,
-    /// and does not depend on a correct wall clock on this node. Use it to decide whether a time has come.
-    pub fn now_ms(&self) -> u64 {
-        let inner = &self.inner;
-        let shown_ms = self.read(|state| state.settings.at_ms);
-        let mut clock = inner.cluster_clock();
-        clock.saw(shown_ms, inner.clock.boottime());
-        clock.now(inner.clock.wall().as_millis() as u64, inner.clock.boottime())
+    /// The cached record of an earlier successful write with this key, for a repeated request whose object no longer exists.
+    pub fn written_with<T: Versioned>(
+        &self,
+        actor: &Actor,
+        key: IdempotencyKey,
+        matches: impl Fn(&T) -> bool,
+    ) -> Option<T> {
+        let machine = self.inner.shared.read();
+        machine.results.find(machine.state.index_of_success(actor, key)?, |_, record| matches(record))
     }
 }
 
@@ -126,6 +122,7 @@ impl Inner {
         let (mut unknown, mut pause) = (false, RETRY_MIN);
         loop {
             let attempt = if self.leads() {
+                self.wait_for_clock().await;
                 self.propose(envelope.clone(), deadline).await
             } else {
                 self.forward(frame.clone(), deadline).await
@@ -198,20 +195,6 @@ impl Inner {
                 return std::future::pending().await;
             }
         }
-    }
-
-    /// The time stamp of the leader's next command, which is never before that of the last one.
-    fn next_stamp(&self) -> u64 {
-        let wall_ms = self.clock.wall().as_millis() as u64;
-        self.cluster_clock().stamp(wall_ms, self.clock.boottime())
-    }
-
-    /// The cluster's clock, with the stamps of all entries that this node has applied.
-    fn cluster_clock(&self) -> MutexGuard<'_, ClusterClock> {
-        let applied_ms = self.shared.read().state.settings.at_ms;
-        let mut clock = self.time.lock().unwrap_or_else(PoisonError::into_inner);
-        clock.saw(applied_ms, self.clock.boottime());
-        clock
     }
 
     /// Checks, stamps and frames a command that this leader is about to propose.
@@ -424,6 +407,7 @@ impl Inner {
         if self.shared.is_blind() {
             return ForwardAnswerV1 { answers: vec![WriteAnswerV1::NotLeader(self.other_leader()); envelopes.len()] };
         }
+        self.wait_for_clock().await;
         let mut answers = vec![WriteAnswerV1::Unknown; envelopes.len()];
         let mut proposals = Vec::with_capacity(answers.len());
         for (at, frame) in envelopes.iter().enumerate() {

@@ -10,10 +10,12 @@ mod audit;
 mod authorize;
 mod certificates;
 mod claims;
+mod clock;
 mod cluster;
 mod deployments;
 mod disks;
 mod domains;
+mod eligibility;
 mod groups;
 mod images;
 mod invariants;
@@ -22,6 +24,7 @@ mod metering;
 mod moving;
 mod networks;
 mod nodes;
+mod origins;
 mod placing;
 mod policies;
 mod reach;
@@ -36,6 +39,7 @@ mod tenants;
 pub(crate) mod tests;
 mod troubles;
 mod updating;
+pub(crate) mod usage_gaps;
 mod volumes;
 mod walls;
 mod words;
@@ -56,9 +60,11 @@ pub use claims::{NodeClaims, Usage};
 pub use deployments::*;
 pub use disks::DISK_AWAY;
 pub use domains::{DomainRecord, DomainRecordV1};
+pub use eligibility::{Ineligible, Purpose};
 pub use groups::Company;
 pub use metering::*;
 pub use moving::KeyedMove;
+pub use origins::{VolumeOrigin, VolumeOriginV1};
 pub use placing::{move_id_for, unsettled};
 pub use policies::*;
 pub use reach::{FLOATING_MACHINES_MAX, GATEWAYS_MAX, ROUTES_MAX, VPN_CLIENTS_MAX};
@@ -66,6 +72,7 @@ pub use records::*;
 pub use secrets::*;
 pub use table::Table;
 pub use troubles::*;
+pub use volumes::impact::RemovalImpact;
 pub use walls::{WallRecord, WallRecordV1};
 pub use words::{bytes as words_of_bytes, cores as words_of_cores};
 
@@ -138,6 +145,8 @@ pub struct State {
     pub members: OrdMap<(Name, Name), MemberRecord>,
     /// Tokens of the admin API.
     pub api_tokens: OrdMap<TokenId, ApiTokenRecord>,
+    /// The origins of volumes that compose projects use.
+    pub volume_origins: OrdMap<VolumeId, Arc<VolumeOrigin>>,
     /// Projects and apps.
     pub deployments: OrdMap<DeploymentKey, Arc<DeploymentRecord>>,
     /// Walls by tenant. A tenant from before feature level 4 may have none.
@@ -293,6 +302,7 @@ impl State {
             troubles: self.troubles.clone(),
             members: self.members.clone(),
             api_tokens: self.api_tokens.clone(),
+            volume_origins: self.volume_origins.clone(),
             deployments: self.deployments.clone(),
             walls: self.walls.clone(),
             domains: self.domains.clone(),
@@ -364,11 +374,7 @@ impl State {
 
     /// Whether a node is in a planned absence, by the cluster's clock.
     pub fn is_absent(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).and_then(|n| n.absent_until_ms).is_some_and(|until| until > self.settings.at_ms)
-    }
-
-    fn now_ms(&self) -> u64 {
-        self.settings.at_ms
+        self.nodes.get(&node).and_then(|n| n.absent_until_ms).is_some_and(|until| until > self.now_ms())
     }
 
     fn revision(&self) -> u64 {

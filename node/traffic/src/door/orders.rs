@@ -95,7 +95,7 @@ pub async fn run(cluster: Cluster, acme: Acme, mut doors: watch::Receiver<Arc<Do
     let mut held = HeldAccount::default();
     loop {
         let known = doors.borrow_and_update().clone();
-        for (tenant, domain) in due(&known, cluster.now_ms()) {
+        for (tenant, domain) in due(&known, cluster.ledger.now_ms()) {
             // On an error, another front door orders it, or the ledger cannot be reached: there will be another look.
             if let Err(refusal) = order(&cluster, &acme, &known, &mut held, (tenant, domain)).await {
                 tracing::debug!(domain, reason = refusal.message, "its certificate is not ordered here");

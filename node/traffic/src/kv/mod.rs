@@ -61,6 +61,10 @@ impl Surroundings for NodeSurroundings {
     fn now_ms(&self) -> u64 {
         self.cluster.ledger.now_ms()
     }
+
+    fn confirmed_ms(&self) -> u64 {
+        self.cluster.ledger.time().as_millis() as u64
+    }
     fn holders(&self) -> Vec<NodeId> {
         self.cluster.ledger.status().voters
     }

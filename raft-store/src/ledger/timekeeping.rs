@@ -1,0 +1,213 @@
+//! Drives [`crate::time`]: the leader reads the voters' wall clocks, and all other nodes read the leader's stamp.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use fabric::ids::NodeId;
+use fabric::wire;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
+
+use super::messages::{EmptyV1, TIME, TimeV1};
+use super::{Inner, Ledger};
+use crate::command::{Actor, Command, Envelope, SettingAsk};
+use crate::time::{ClusterClock, Poll, StepFilter, TIME_LEVEL};
+
+const LEADER_INTERVAL: Duration = Duration::from_secs(5);
+const FOLLOWER_INTERVAL: Duration = Duration::from_secs(15);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest delay of a write on a leader that has not read the voters' clocks since it started.
+const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// A clock that is this much earlier than the cluster's creation was reset, for example by an empty battery.
+const BEFORE_CREATION_MS: u64 = 24 * 3_600_000;
+
+#[derive(Default)]
+pub(super) struct Timekeeper {
+    clock: Mutex<ClusterClock>,
+    /// Whether the clock was compared with the voters' or the leader's since this node started.
+    synchronized: watch::Sender<bool>,
+    poll_now: Notify,
+}
+
+struct Reading {
+    /// The stamp according to entries and peers alone.
+    confirmed_ms: u64,
+    /// The same, but no earlier than the host's clock while the node is not synchronized.
+    estimated_ms: u64,
+    offset_ms: u64,
+}
+
+impl Ledger {
+    /// Cluster time in Unix milliseconds, for schedules, expiry and display. A correction can move it back. A node that
+    /// has reached no leader since it started relies on its wall clock.
+    pub fn now_ms(&self) -> u64 {
+        let reading = self.read_clock();
+        reading.estimated_ms.saturating_sub(reading.offset_ms)
+    }
+
+    /// Like [`Ledger::now_ms`], but never relies on this host's wall clock, so it is behind for a moment after a start.
+    /// Use it where acting early does damage.
+    pub fn time(&self) -> Duration {
+        let reading = self.read_clock();
+        Duration::from_millis(reading.confirmed_ms.saturating_sub(reading.offset_ms))
+    }
+
+    /// The current stamp, for ordering and ages. Corrections do not move it back, so it may be far ahead of cluster time.
+    pub fn stamp_ms(&self) -> u64 {
+        self.read_clock().estimated_ms
+    }
+
+    /// Like [`Ledger::stamp_ms`], but never relies on this host's wall clock.
+    pub fn confirmed_stamp(&self) -> Duration {
+        Duration::from_millis(self.read_clock().confirmed_ms)
+    }
+
+    /// Converts a stamp to cluster time, for display.
+    pub fn time_of(&self, stamp_ms: u64) -> u64 {
+        self.read(|state| state.time_of(stamp_ms))
+    }
+
+    /// How far this host's wall clock is ahead of cluster time.
+    pub fn clock_skew_ms(&self) -> i64 {
+        self.inner.wall_ms() as i64 - self.now_ms() as i64
+    }
+
+    fn read_clock(&self) -> Reading {
+        let inner = &self.inner;
+        let (visible_ms, offset_ms) = self.read(|state| (state.settings.at_ms, state.stamp_offset_ms()));
+        let wall_ms = if inner.is_synchronized() { 0 } else { inner.wall_ms().saturating_add(offset_ms) };
+        let mut clock = inner.cluster_clock();
+        clock.saw(visible_ms, inner.clock.boottime());
+        let confirmed_ms = clock.now(0, inner.clock.boottime());
+        Reading { confirmed_ms, estimated_ms: confirmed_ms.max(wall_ms), offset_ms }
+    }
+}
+
+impl Inner {
+    fn wall_ms(&self) -> u64 {
+        self.clock.wall().as_millis() as u64
+    }
+
+    fn is_synchronized(&self) -> bool {
+        *self.time.synchronized.borrow()
+    }
+
+    /// The highest feature level that this node knows the cluster to have.
+    pub(super) fn feature_level(&self) -> u32 {
+        let applied = self.shared.read().state.settings.feature_level;
+        applied.max(self.view.borrow().feature_level)
+    }
+
+    /// The clock, advanced to the last applied entry.
+    fn cluster_clock(&self) -> MutexGuard<'_, ClusterClock> {
+        let applied_ms = self.shared.read().state.settings.at_ms;
+        let mut clock = self.time.clock.lock().unwrap_or_else(PoisonError::into_inner);
+        clock.saw(applied_ms, self.clock.boottime());
+        clock
+    }
+
+    /// The stamp of the leader's next entry.
+    pub(super) fn next_stamp(&self) -> u64 {
+        let follows_voters = self.is_synchronized() || self.feature_level() >= TIME_LEVEL;
+        let wall_ms = if follows_voters { 0 } else { self.wall_ms() };
+        self.cluster_clock().stamp(wall_ms, self.clock.boottime())
+    }
+
+    /// Delays the first writes after a restart of the cluster, which would otherwise be stamped with the time of its shutdown.
+    pub(super) async fn wait_for_clock(&self) {
+        if !self.is_synchronized() && self.leads() && self.feature_level() >= TIME_LEVEL {
+            self.time.poll_now.notify_one();
+            let mut synchronized = self.time.synchronized.subscribe();
+            let _ = timeout(FIRST_POLL_TIMEOUT, synchronized.wait_for(|done| *done)).await;
+        }
+    }
+
+    /// Serves [`TIME`].
+    pub(super) fn serve_time(&self) -> Vec<u8> {
+        let stamp_ms = self.is_synchronized().then(|| self.next_stamp());
+        wire::encode(&TimeV1 { wall_ms: self.wall_ms(), stamp_ms })
+    }
+
+    async fn request_time(&self, node: NodeId) -> Option<(TimeV1, Duration)> {
+        let response = self.rpc.call(node, TIME, wire::encode(&EmptyV1), RPC_TIMEOUT).await.ok()?;
+        Some((wire::decode(&response).ok()?, self.clock.boottime()))
+    }
+
+    async fn follow_leader(&self) -> Option<()> {
+        let sent = self.clock.boottime();
+        let (response, received) = self.request_time(self.leader_target()?).await?;
+        // After a pause of this process, the response may be arbitrarily old.
+        let stamp_ms = response.stamp_ms.filter(|_| received.saturating_sub(sent) <= RPC_TIMEOUT)?;
+        self.cluster_clock().follow(stamp_ms, self.clock.boottime());
+        Some(())
+    }
+
+    /// Reads the voters' clocks as of `start`, until a majority agrees with this host's.
+    async fn poll_voters(&self, start: Duration) -> Poll {
+        let voters: Vec<NodeId> = self.server_metrics().membership_config.voter_ids().map(|member| member.0).collect();
+        let own_ms = self.wall_ms();
+        let readings_ms = Vec::from_iter(voters.contains(&self.me).then_some(own_ms));
+        let mut poll = Poll { voters: voters.len(), own_ms, readings_ms };
+        let others = voters.into_iter().filter(|node| *node != self.me);
+        let mut requests: FuturesUnordered<_> = others.map(|node| self.request_time(node)).collect();
+        while !poll.confirms_own_clock()
+            && let Some(response) = requests.next().await
+        {
+            let Some((response, received)) = response else { continue };
+            let round_trip = received.saturating_sub(start);
+            if round_trip <= RPC_TIMEOUT {
+                poll.readings_ms.push(response.wall_ms.saturating_sub(round_trip.as_millis() as u64 / 2));
+            }
+        }
+        poll
+    }
+
+    async fn follow_voters(&self, filter: &mut StepFilter) -> Option<()> {
+        let start = self.clock.boottime();
+        let poll = self.poll_voters(start).await;
+        let (offset_ms, created_ms) = {
+            let state = &self.shared.read().state;
+            (state.stamp_offset_ms(), state.cas.values().map(|ca| ca.added_ms).min().unwrap_or(0))
+        };
+        let now = self.clock.boottime();
+        let elapsed_ms = now.saturating_sub(start).as_millis() as u64;
+        let current_ms = self.next_stamp().saturating_sub(offset_ms);
+        let time_ms = poll.agreed_ms(current_ms.saturating_sub(elapsed_ms))?.saturating_add(elapsed_ms);
+        let is_alone = poll.voters == 1 && self.is_synchronized();
+        let is_held = !filter.accepts(if is_alone { time_ms.abs_diff(current_ms) } else { 0 }, now);
+        if is_held || time_ms < created_ms.saturating_sub(BEFORE_CREATION_MS) {
+            return Some(());
+        }
+        let needs_correction = self.cluster_clock().adjust(time_ms, offset_ms, now);
+        if needs_correction {
+            let command = Command::Setting(Box::new(SettingAsk::CorrectTime { time_ms }));
+            let envelope = Envelope { actor: Actor::fabric(self.me), idempotency: None, at_ms: 0, command };
+            self.propose(envelope, Instant::now() + LEADER_INTERVAL).await.ok()?;
+            tracing::warn!(from_ms = current_ms, to_ms = time_ms, "corrected cluster time to match the voters' clocks");
+        }
+        Some(())
+    }
+}
+
+/// Keeps this node's clock synchronized until the ledger stops.
+pub(super) async fn drive(inner: Weak<Inner>, timekeeper: Arc<Timekeeper>) {
+    let mut filter = StepFilter::default();
+    loop {
+        let Some(ledger) = inner.upgrade() else { return };
+        let interval = if ledger.feature_level() < TIME_LEVEL {
+            None
+        } else if ledger.leads() {
+            ledger.follow_voters(&mut filter).await.map(|()| LEADER_INTERVAL)
+        } else {
+            ledger.follow_leader().await.map(|()| FOLLOWER_INTERVAL)
+        };
+        drop(ledger);
+        if interval.is_some() {
+            timekeeper.synchronized.send_replace(true);
+        }
+        let _ = timeout(interval.unwrap_or(RETRY_INTERVAL), timekeeper.poll_now.notified()).await;
+    }
+}

@@ -1,0 +1,178 @@
+//! Cluster time: the correctable time of day of each entry, which is its stamp less the offset in force.
+
+use std::sync::Arc;
+
+use fabric::model::{BackupPlan, ServiceRecord};
+use imbl::OrdMap;
+
+use super::State;
+use super::records::TimeCorrection;
+use crate::command::{Outcome, Policy};
+use crate::time::TOLERANCE_MS;
+
+/// Corrections that are kept to display older stamps.
+const CORRECTIONS_MAX: usize = 32;
+
+impl State {
+    /// Cluster time of the last entry, in Unix milliseconds. A correction can move it back.
+    pub fn now_ms(&self) -> u64 {
+        self.settings.at_ms.saturating_sub(self.stamp_offset_ms())
+    }
+
+    /// How far stamps are ahead of cluster time.
+    pub fn stamp_offset_ms(&self) -> u64 {
+        self.settings.later.time_corrections.last().map_or(0, |correction| correction.offset_ms)
+    }
+
+    /// Converts a stamp to cluster time, for display.
+    pub fn time_of(&self, stamp_ms: u64) -> u64 {
+        let correction = self.settings.later.time_corrections.iter().rfind(|it| it.from_stamp_ms <= stamp_ms);
+        stamp_ms.saturating_sub(correction.map_or(0, |correction| correction.offset_ms))
+    }
+
+    pub(super) fn correct_time(&mut self, time_ms: u64) -> Outcome {
+        let offset_ms = self.settings.at_ms.checked_sub(time_ms).filter(|ms| *ms > TOLERANCE_MS).unwrap_or(0);
+        let by_ms = offset_ms.saturating_sub(self.stamp_offset_ms());
+        // Stamps that would otherwise lie in the future were certainly issued by the wrong clock.
+        let from_stamp_ms = self.settings.at_ms - by_ms;
+        let corrections = &mut self.settings.later.time_corrections;
+        corrections.push(TimeCorrection { from_stamp_ms, offset_ms });
+        corrections.drain(..corrections.len().saturating_sub(CORRECTIONS_MAX));
+        if by_ms > 0 {
+            self.rewind(Rewind { now_ms: self.now_ms(), by_ms });
+        }
+        Outcome::Done { revision: self.revision() }
+    }
+
+    /// Adjusts the times that schedules and timeouts depend on. The creation times of tenants and services stay, because
+    /// paths and credentials are derived from them.
+    fn rewind(&mut self, rewind: Rewind) {
+        update(&mut self.tokens, |token| rewind.lifetime(&mut token.created_ms, &mut token.expires_ms));
+        update(&mut self.api_tokens, |token| rewind.lifetime(&mut token.created_ms, &mut token.expires_ms));
+        update(&mut self.nodes, |node| node.absent_until_ms.iter_mut().for_each(|ms| rewind.deadline(ms)));
+        update(&mut self.services, |service| rewind.service(service));
+        update(&mut self.troubles, |alert| rewind.event(&mut alert.since_ms));
+        update(&mut self.images, |image| rewind.event(&mut image.created_ms));
+        update(&mut self.domains, |domain| domain.lapsed_ms.iter_mut().for_each(|ms| rewind.event(ms)));
+        update(&mut self.machines.0, |machine| {
+            let machine = Arc::make_mut(machine);
+            rewind.event(&mut machine.created_ms);
+            rewind.deadline(&mut machine.not_before_ms);
+            if let Some(placement) = &mut machine.placement {
+                rewind.event(&mut placement.since_ms);
+                placement.moving.iter_mut().for_each(|moving| rewind.event(&mut moving.since_ms));
+            }
+        });
+        update(&mut self.volumes, |volume| {
+            rewind.event(&mut volume.created_ms);
+            volume.home.iter_mut().for_each(|primary| rewind.event(&mut primary.since_ms));
+            volume.backup.iter_mut().for_each(|plan| rewind.backup(plan));
+        });
+        update(&mut self.certificates, |certificate| {
+            let certificate = Arc::make_mut(certificate);
+            rewind.deadline(&mut certificate.not_before_ms);
+            certificate.order.iter_mut().for_each(|order| rewind.deadline(&mut order.until_ms));
+        });
+        update(&mut self.policies, |record| {
+            let record = Arc::make_mut(record);
+            record.trouble.iter_mut().for_each(|(_, since_ms)| rewind.event(since_ms));
+            if let Policy::Mute { until_ms, .. } = &mut record.policy {
+                rewind.deadline(until_ms);
+            }
+        });
+        self.settings.later.balanced.values_mut().for_each(|ms| rewind.event(ms));
+        self.settings.later.backup.iter_mut().for_each(|plan| rewind.backup(plan));
+    }
+}
+
+fn update<K: Ord + Clone, V: Clone>(records: &mut OrdMap<K, V>, change: impl Fn(&mut V)) {
+    for key in records.keys().cloned().collect::<Vec<_>>() {
+        records.get_mut(&key).into_iter().for_each(&change);
+    }
+}
+
+/// A step of cluster time back to `now_ms`.
+#[derive(Clone, Copy)]
+struct Rewind {
+    now_ms: u64,
+    by_ms: u64,
+}
+
+impl Rewind {
+    /// A past event cannot be later than now.
+    fn event(self, at_ms: &mut u64) {
+        *at_ms = self.now_ms.min(*at_ms);
+    }
+
+    /// A deadline keeps its remaining duration.
+    fn deadline(self, until_ms: &mut u64) {
+        if *until_ms > self.now_ms {
+            *until_ms = until_ms.saturating_sub(self.by_ms);
+        }
+    }
+
+    /// Older tokens may predate the wrong clock, so they keep their expiry date.
+    fn lifetime(self, created_ms: &mut u64, expires_ms: &mut u64) {
+        if *created_ms > self.now_ms {
+            self.deadline(created_ms);
+            self.deadline(expires_ms);
+        }
+    }
+
+    fn backup(self, plan: &mut BackupPlan) {
+        plan.last_ms.iter_mut().chain([&mut plan.tried_ms]).for_each(|ms| self.event(ms));
+    }
+
+    fn service(self, service: &mut ServiceRecord) {
+        self.event(&mut service.rollout.since_ms);
+        self.event(&mut service.scaled_ms);
+        self.deadline(&mut service.not_before_ms);
+        service.members.values_mut().filter_map(|member| member.leaving_ms.as_mut()).for_each(|ms| self.event(ms));
+        for run in &mut service.runs {
+            run.ended_ms.iter_mut().chain([&mut run.due_ms, &mut run.begun_ms]).for_each(|ms| self.event(ms));
+            self.deadline(&mut run.not_before_ms);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::ids::TokenId;
+    use fabric::model::AccessRole;
+
+    use crate::command::{AccessAsk, Command, SettingAsk};
+    use crate::feed::Mine;
+    use crate::snapshot::{CaKeys, from_records, to_records};
+    use crate::state::tests::{World, access, api_token, create_service, name, node_id, setting};
+
+    const SKEW_MS: u64 = 7_200_000;
+
+    #[test]
+    fn a_correction_rewinds_schedules_and_deadlines_but_not_stamps() {
+        let mut world = World::new();
+        let (start_ms, time_ms) = (world.at_ms, world.at_ms + 10);
+        world.ok(Command::SetFeatureLevel { level: 4 });
+        world.at_ms = time_ms + SKEW_MS;
+        let token = api_token(9, None, AccessRole::Operator);
+        world.ok(access(AccessAsk::CreateToken(token.clone())));
+        world.ok(create_service("web", 1));
+        world.ok(Command::PlanAbsence { node: node_id(2), for_ms: 60_000 });
+        world.no(setting(SettingAsk::CorrectTime { time_ms }));
+        world.ok(Command::SetFeatureLevel { level: 5 });
+        world.no_from(4, setting(SettingAsk::CorrectTime { time_ms }));
+        world.ok(setting(SettingAsk::CorrectTime { time_ms }));
+
+        let state = &world.state;
+        assert_eq!((state.now_ms(), state.settings.at_ms), (time_ms, time_ms + SKEW_MS));
+        assert_eq!((state.time_of(start_ms), state.time_of(world.at_ms)), (start_ms, time_ms));
+        assert_eq!(state.api_tokens[&token.id].expires_ms, time_ms + token.ttl_ms);
+        assert_eq!(state.tokens[&TokenId([1; 8])].expires_ms, start_ms + 3_600_000);
+        assert_eq!(state.service(&name("default"), &name("web")).unwrap().rollout.since_ms, time_ms);
+        assert_eq!(state.nodes[&node_id(2)].absent_until_ms, Some(time_ms + 60_000));
+        assert!(state.is_absent(node_id(2)));
+        assert_eq!(from_records(to_records(state, CaKeys::With)).unwrap().now_ms(), time_ms);
+        let view = Mine::of(state, node_id(4), (1, world.index), Vec::new());
+        let received = Mine::decode((view.at, view.at_ms), &view.encode()).unwrap();
+        assert_eq!(received.to_state().unwrap().now_ms(), time_ms);
+    }
+}
