@@ -6,7 +6,6 @@
 //! at any point loses nothing, since written blocks are recorded for every copy before any other step.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -19,29 +18,27 @@ use tokio::sync::watch;
 use super::blocks::{BLOCK, Blocks};
 use super::changes::{Changes, SharedTracer};
 use super::device::Device;
-use super::freeze::Frozen;
 use super::history::History;
 use super::image::{Image, PIECE, digest};
 use super::messages::*;
 use super::place::{IMAGE, Unwritten, VolumeDir};
-use super::{Round, VolumeError, boottime, is_on_a_node};
+use super::{Round, VolumeError, boottime};
 use crate::images::Pipe;
 use crate::stream::{self, IDLE_MAX, StreamError, blocking, read_record, write_block, write_record};
+
+pub mod checkpoint;
+mod pause;
 
 /// Pieces that a copy compares in one message, and in one pass.
 const COMPARED: u64 = 64;
 const COMPARED_PER_PASS: u64 = 16 * COMPARED;
 /// Blocks that one pass sends to a copy: 256 MiB.
 const SENT_PER_PASS: u64 = 65_536;
-/// Passes of a round before writers are paused.
-const PASSES: usize = 3;
 /// A copy that receives fewer bytes per second counts as slow, if that lasts for `SLOW_AFTER`.
 const SLOW_BYTES: u128 = 4 << 20;
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// A copy that lacks at most this many blocks, 32 MiB, takes part in the next moment.
 const FEW: u64 = 8_192;
-/// Most blocks that are read while writers are paused: they are held in memory, up to 64 MiB.
-const HELD_MAX: u64 = 16_384;
 /// Time-out for the answer of a copy, which may have to write to its disk before.
 const ANSWER_MAX: Duration = Duration::from_secs(120);
 /// Time-out for reading why a copy closed its stream.
@@ -100,33 +97,6 @@ pub(super) fn hold(watch: &Mutex<Watch>) -> MutexGuard<'_, Watch> {
     watch.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A volume to which nothing can be written at the moment.
-enum PausedVolume {
-    Frozen(Frozen),
-    /// It is mounted nowhere, and cannot be mounted.
-    Claimed(File),
-}
-
-impl PausedVolume {
-    fn begin(device: &Device, limit: Duration) -> io::Result<Self> {
-        match device.claim()? {
-            Some(claimed) => Ok(PausedVolume::Claimed(claimed)),
-            None => Frozen::begin(device.root()?, limit).map(PausedVolume::Frozen),
-        }
-    }
-
-    /// Resumes writing. False when something may have been written meanwhile.
-    fn end(self) -> bool {
-        match self {
-            PausedVolume::Frozen(frozen) => frozen.thaw(),
-            PausedVolume::Claimed(claimed) => {
-                drop(claimed);
-                true
-            }
-        }
-    }
-}
-
 /// A copy that is being updated.
 pub(super) struct Replica {
     pub(super) pipe: Pipe,
@@ -164,9 +134,14 @@ impl Replica {
     /// is one.
     pub(super) async fn after(mut self, done: Result<(), VolumeError>) -> Result<Self, VolumeError> {
         let Err(error) = done else { return Ok(self) };
+        Err(self.refusal().await.unwrap_or(error))
+    }
+
+    /// The reason that the copy sent before it closed its stream, if any.
+    async fn refusal(&mut self) -> Option<VolumeError> {
         match read_record::<TakenV1>(&mut self.pipe.reader, LAST_WORDS_MAX).await {
-            Err(refused @ StreamError::Refused(_)) => Err(refused.into()),
-            _ => Err(error),
+            Err(refused @ StreamError::Refused(_)) => Some(refused.into()),
+            _ => None,
         }
     }
 
@@ -195,18 +170,6 @@ impl Replica {
         Ok(stream::flush(&mut self.pipe.writer).await?)
     }
 
-    /// Completes a moment: `parts` are all blocks that were missing.
-    async fn commit(&mut self, parts: Arc<Vec<BlockRun>>, commit: CommitV1) -> Result<(), VolumeError> {
-        for part in parts.iter() {
-            self.send(part).await?;
-        }
-        write_record(&mut self.pipe.writer, &commit).await?;
-        stream::flush(&mut self.pipe.writer).await?;
-        let taken: TakenV1 = read_record(&mut self.pipe.reader, ANSWER_MAX).await?;
-        (self.has, self.behind, self.is_damaged) = (Some(taken.stamp), Blocks::default(), false);
-        Ok(())
-    }
-
     fn is_ready(&self, pieces: u64) -> bool {
         self.compared >= pieces && self.behind.count() <= FEW
     }
@@ -229,6 +192,8 @@ pub struct Live {
     pub working: Arc<tokio::sync::Mutex<()>>,
     /// The turn in which a copy was last received here.
     pub came: u64,
+    /// The checkpoint that the copy here has prepared in this turn, until its set is decided.
+    pub prepared: Option<Stamp>,
     /// The moment of the volume's present content, if its note says that a machine is writing to it, but no machine has it
     /// yet.
     pub begun: Option<Unwritten>,
@@ -279,11 +244,16 @@ impl Live {
         // Checked after recording has begun, so that no write is missed.
         let begun = self.begun.take().filter(|begun| begun.is_still(place)).map(|begun| begun.stamp);
         let is_at = if device.is_mounted() { None } else { begun.or(place.is_at()?) };
-        self.history = History::default();
-        is_at.into_iter().for_each(|stamp| self.history.begin(stamp));
+        self.history = changes.restore_history(place, &device, is_at);
         self.image = Some(Arc::new(image));
         self.watch = Some(Arc::new(Mutex::new(Watch { changes, fresh: Blocks::default(), lost: false })));
         Ok(())
+    }
+
+    /// Starts a checkpoint, in memory and in the dirty log.
+    fn begin_checkpoint(&mut self, stamp: Stamp) {
+        self.history.begin(stamp);
+        self.watch.iter().for_each(|watch| hold(watch).changes.checkpoint(stamp));
     }
 
     /// Adds a copy, after reading which moment it has.
@@ -359,14 +329,15 @@ impl Live {
         Ok(pieces)
     }
 
-    /// Sends missing blocks to all copies; returns the number of pieces of the volume.
-    async fn pass(&mut self, parts: &Parts, hurry: &mut Hurry) -> Result<u64, VolumeError> {
+    /// Sends missing blocks to these copies; returns the number of pieces of the volume.
+    async fn pass(&mut self, parts: &Parts, copies: &[NodeId], hurry: &mut Hurry) -> Result<u64, VolumeError> {
         let pieces = self.gather(parts).await?;
         let (_, image, watch) = parts;
-        for (node, replica) in &self.replicas {
+        let replicas: Vec<_> = copies.iter().filter_map(|node| self.replicas.remove_entry(node)).collect();
+        for (node, replica) in &replicas {
             self.lacked.entry(*node).or_insert(replica.lacks(pieces));
         }
-        let passes = std::mem::take(&mut self.replicas).into_iter().map(|(node, mut replica)| async move {
+        let passes = replicas.into_iter().map(|(node, mut replica)| async move {
             let passed = replica.pass(image.clone(), watch, pieces).await;
             (node, replica.after(passed).await)
         });
@@ -387,166 +358,25 @@ impl Live {
         }
     }
 
-    /// Bytes that each copy may lack that is not in `complete`.
-    fn behind(&self, complete: &[NodeId], pieces: u64) -> BTreeMap<NodeId, u64> {
-        let others = self.replicas.iter().filter(|(node, _)| !complete.contains(node));
-        others.map(|(node, replica)| (*node, replica.lacks(pieces))).collect()
-    }
-
-    /// Adds the remaining statistics to the result of a round.
-    pub fn told(&mut self, round: Round) -> Round {
-        let of = |is_asked: fn(&Replica) -> bool| {
-            let asked = self.replicas.iter().filter(|(_, replica)| is_asked(replica));
-            asked.map(|(node, _)| *node).collect::<Vec<_>>()
-        };
-        let (bare, mut slow) = (of(|replica| replica.has.is_none()), of(Replica::is_slow));
-        slow.retain(|node| !round.copies.contains(node));
-        self.replicas.values_mut().for_each(|replica| replica.sent = Default::default());
-        let (left, mut lacked) = (std::mem::take(&mut self.left), std::mem::take(&mut self.lacked));
-        lacked.retain(|node, _| left.contains_key(node));
-        Round { bare, slow, left, lacked, written: std::mem::take(&mut self.written) * BLOCK, ..round }
-    }
-
-    /// Brings the copies to the moment `stamp`, as far as they can keep up.
-    ///
-    /// # Errors
-    /// When the volume cannot be read, or more urgent work is waiting. A copy that fails is only removed.
-    pub async fn round(&mut self, place: &VolumeDir, stamp: Stamp, hurry: &mut Hurry) -> Result<Round, VolumeError> {
-        let Some(parts) = self.parts() else { return Err(VolumeError::NotHere { epoch: stamp.epoch, here: 0 }) };
-        let mut pieces = 0;
-        for _ in 0..PASSES {
-            pieces = self.pass(&parts, hurry).await?;
-            if self.replicas.values().all(|replica| replica.is_ready(pieces) && replica.behind.is_empty()) {
-                break;
-            }
-        }
-        let is_ready = |(_, replica): &(&NodeId, &Replica)| replica.is_ready(pieces);
-        let ready: Vec<NodeId> = self.replicas.iter().filter(is_ready).map(|(node, _)| *node).collect();
-        // A copy whose note is from an earlier epoch cannot be used to begin a later one, so it needs a new moment.
-        if let Some(last) = self.history.unchanged().filter(|last| last.epoch == stamp.epoch)
-            && ready.iter().all(|node| self.replicas[node].has == Some(last) && !self.replicas[node].is_damaged)
-            && (parts.0.is_mounted() || is_noted(place, last).await?)
-        {
-            // The copies are equal to the volume already.
-            return Ok(Round { behind: self.behind(&ready, pieces), copies: ready, ..Round::default() });
-        }
-        if ready.is_empty() {
-            return Ok(Round { behind: self.behind(&[], pieces), ..Round::default() });
-        }
-        let MissingBlocks { parts, pause, size_bytes, is_claimed } = self.hold_still(&parts, &ready).await?;
-        let Some(parts) = parts else {
-            return Ok(Round { behind: self.behind(&[], pieces), pause, ..Round::default() });
-        };
-        self.history.begin(stamp);
-        let bytes = parts.iter().map(|part| part.bytes.len() as u64).sum();
-        let parts = Arc::new(parts);
-        let taking: Vec<_> = ready.iter().filter_map(|node| Some((*node, self.replicas.remove(node)?))).collect();
-        let commits = taking.into_iter().map(|(node, mut replica)| {
-            let (parts, commit) = (parts.clone(), CommitV1 { stamp, size_bytes });
-            async move {
-                let committed = replica.commit(parts, commit).await;
-                (node, replica.after(committed).await)
-            }
-        });
-        self.take_back(unless(hurry, join_all(commits)).await?);
-        let copies: Vec<NodeId> = ready.into_iter().filter(|node| self.replicas.contains_key(node)).collect();
-        if is_claimed && copies.iter().any(is_on_a_node) {
-            // The note is written only now that another node has the last writes as well. Without it, this node counts as
-            // the only one that has them. A move does not wait for the note; the next operation on the volume does.
-            let (place, note) = (place.clone(), VolumeNote { epoch: stamp.epoch, stamp: Some(stamp) });
-            let working = self.working.clone().lock_owned().await;
-            tokio::spawn(blocking(move || {
-                let _working = working;
-                place.set_note(note)
-            }));
-        }
-        Ok(Round { behind: self.behind(&copies, pieces), copies, pause, bytes, ..Round::default() })
-    }
-
-    /// Reads all blocks that a copy lacks while writers are paused.
-    async fn hold_still(
-        &mut self,
-        (device, image, watch): &Parts,
-        ready: &[NodeId],
-    ) -> Result<MissingBlocks, VolumeError> {
-        let mut missing = Blocks::default();
-        ready.iter().filter_map(|node| self.replicas.get(node)).for_each(|replica| missing.add(&replica.behind));
-        let (device, from, noted) = (device.clone(), image.clone(), watch.clone());
-        let working = self.working.clone().lock_owned().await;
-        let reading = blocking(move || -> io::Result<MissingBlocks> {
-            let _working = working;
-            if device.is_mounted() {
-                // Flushed before writers are paused, since all data in memory has to be written before the pause begins.
-                rustix::fs::syncfs(device.root()?)?;
-            }
-            if is_too_much(&from, &noted, &missing)? {
-                return Ok(MissingBlocks::default());
-            }
-            let limit = hold(&noted).changes.pause_max();
-            let still = PausedVolume::begin(&device, limit)?;
-            let since = match &still {
-                PausedVolume::Frozen(frozen) => Some(frozen.since),
-                PausedVolume::Claimed(_) => None,
+    /// Adds the state of these copies to the result of their round.
+    fn report(&mut self, copies: &[NodeId], pieces: u64, mut round: Round) -> Round {
+        for node in copies {
+            let (lacked, failure) = (self.lacked.remove_entry(node), self.left.remove_entry(node));
+            let Some(replica) = self.replicas.get_mut(node) else {
+                round.lacked.extend(lacked);
+                round.left.extend(failure);
+                continue;
             };
-            let parts = read_missing(&from, &noted, missing);
-            let in_time = still.end();
-            let ended = boottime();
-            let size_bytes = from.blocks()? * BLOCK;
-            let pause = since.map_or(Duration::ZERO, |since| ended.saturating_sub(since));
-            Ok(MissingBlocks { parts: parts?.filter(|_| in_time), pause, size_bytes, is_claimed: since.is_none() })
-        });
-        let held = reading.await??;
-        self.tell(watch);
-        Ok(held)
-    }
-}
-
-/// Whether an unmounted volume's note has this moment. Before that, this node counts as the only one with the last writes.
-async fn is_noted(place: &VolumeDir, moment: Stamp) -> io::Result<bool> {
-    let place = place.clone();
-    Ok(blocking(move || place.note()).await??.stamp == Some(moment))
-}
-
-/// Whether more is missing than fits into memory, if that is known without reading the volume: then writers need not be
-/// paused in vain.
-fn is_too_much(image: &Image, watch: &Mutex<Watch>, missing: &Blocks) -> io::Result<bool> {
-    let mut watch = hold(watch);
-    if !watch.changes.are_told() {
-        return Ok(false);
-    }
-    watch.gather(image)?;
-    let mut all = missing.clone();
-    all.add(&watch.fresh);
-    Ok(watch.lost || all.count() > HELD_MAX)
-}
-
-/// Reads the blocks in `missing` and those written since; none when there are too many.
-fn read_missing(image: &Image, watch: &Mutex<Watch>, mut missing: Blocks) -> io::Result<Option<Vec<BlockRun>>> {
-    {
-        let mut watch = hold(watch);
-        watch.gather(image)?;
-        if watch.lost {
-            return Ok(None);
+            if !round.copies.contains(node) {
+                round.behind.insert(*node, replica.lacks(pieces));
+                round.bare.extend(replica.has.is_none().then_some(*node));
+                round.slow.extend(replica.is_slow().then_some(*node));
+            }
+            replica.sent = Default::default();
         }
-        missing.add(&watch.fresh);
+        Round { written: std::mem::take(&mut self.written) * BLOCK, ..round }
     }
-    if missing.count() > HELD_MAX {
-        return Ok(None);
-    }
-    missing.runs(PIECE).into_iter().map(|run| BlockRun::read(image, run)).collect::<io::Result<_>>().map(Some)
 }
 
 /// A volume's device, its file, and the record of its writes.
 pub(super) type Parts = (Arc<Device>, Arc<Image>, Arc<Mutex<Watch>>);
-
-/// The blocks that copies lacked at a moment.
-#[derive(Default)]
-struct MissingBlocks {
-    /// None when there were too many, or reading them took too long.
-    parts: Option<Vec<BlockRun>>,
-    /// How long writers were paused.
-    pause: Duration,
-    size_bytes: u64,
-    /// The volume is mounted nowhere: its content stays that of the moment until a machine gets it.
-    is_claimed: bool,
-}

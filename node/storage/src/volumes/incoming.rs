@@ -15,6 +15,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use fabric::ids::Digest;
 
 use super::blocks::{BLOCK, Blocks};
+use super::checksums::{CheckChunksV1, CheckedChunksV1, Checksums};
+use super::damage::prepare_for_copy;
+use super::decision;
 use super::image::{Image, PIECE};
 use super::messages::{CommitV1, CompareV1, PartV1, Stamp, VolumeNote};
 use super::place::{COMMIT, IMAGE, VolumeDir};
@@ -32,6 +35,7 @@ pub struct Incoming {
     image: File,
     /// The same file, opened for reading.
     reading: Image,
+    checksums: Checksums,
     /// The blocks received since the last moment of a complete copy.
     round: Option<Round>,
     /// The moment whose blocks are complete, but not in the image yet.
@@ -70,7 +74,7 @@ pub fn finish(place: &VolumeDir) -> io::Result<()> {
     };
     if let Some(commit) = commit {
         let image = OpenOptions::new().write(true).open(place.file(IMAGE))?;
-        take(place, image, &commit)?;
+        take(place, image, &mut Checksums::open(place, place.note()?.stamp)?, &commit)?;
         forget_commit(place)?;
     }
     Ok(())
@@ -84,8 +88,9 @@ fn forget_commit(place: &VolumeDir) -> io::Result<()> {
 }
 
 /// Applies a complete round to an image.
-fn take(place: &VolumeDir, image: File, commit: &CommitV1) -> io::Result<()> {
-    round::apply(place, &image, commit)?;
+fn take(place: &VolumeDir, image: File, checksums: &mut Checksums, commit: &CommitV1) -> io::Result<()> {
+    round::apply(place, &image, checksums, commit)?;
+    checksums.advance(commit.stamp)?;
     place.set_note_of(VolumeNote { epoch: commit.stamp.epoch, stamp: Some(commit.stamp) }, image)
 }
 
@@ -108,11 +113,25 @@ impl Incoming {
             round::forget(&place)?;
         }
         recover(&place)?;
+        prepare_for_copy(&place)?;
         let path = place.file(IMAGE);
         let image = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path)?;
         let (note, reading) = (VolumeNote { stamp: place.is_at()?, ..place.note()? }, Image::open(&path)?);
         let (round, sealed, staged) = (None, None, Blocks::default());
-        Ok(Incoming { place, note, image, reading, round, sealed, staged, came: 0, allowed: VAIN_MAX, owed: 0 })
+        let checksums = Checksums::open(&place, note.stamp)?;
+        Ok(Incoming {
+            place,
+            note,
+            image,
+            reading,
+            checksums,
+            round,
+            sealed,
+            staged,
+            came: 0,
+            allowed: VAIN_MAX,
+            owed: 0,
+        })
     }
 
     /// The moment of which this is a complete copy.
@@ -137,6 +156,11 @@ impl Incoming {
     /// When the disk fails.
     pub fn differing(&self, compared: &CompareV1) -> io::Result<Vec<u64>> {
         let own = self.reading.digests(compared.first, compared.digests.len() as u64)?;
+        for (chunk, (own, expected)) in (compared.first..).zip(own.iter().zip(&compared.digests)) {
+            if own == expected {
+                self.checksums.backfill(&self.reading, chunk, *expected)?;
+            }
+        }
         let zeros = Digest::default();
         let numbered = compared.digests.iter().enumerate().map(|(at, digest)| (compared.first + at as u64, at, digest));
         let differ =
@@ -155,6 +179,14 @@ impl Incoming {
         self.reading.pieces(pieces)
     }
 
+    /// Checks chunks against their checksums.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn check(&self, request: &CheckChunksV1) -> io::Result<CheckedChunksV1> {
+        self.checksums.check(&self.reading, request)
+    }
+
     /// Stores some blocks; without `bytes` they are zeros.
     ///
     /// # Errors
@@ -162,11 +194,8 @@ impl Incoming {
     /// start again from that moment.
     pub fn put(&mut self, part: &PartV1, bytes: Option<&[u8]>) -> io::Result<()> {
         let Some(since) = self.note.stamp else {
-            if self.note.epoch != 0 {
-                // From now on the content belongs to no epoch.
-                self.note = VolumeNote::default();
-                self.place.set_note(self.note)?;
-            }
+            self.mark_incomplete()?;
+            self.checksums.record(part.first, part.count, bytes)?;
             return write(&self.image, part.first, part.count, bytes);
         };
         self.round(since)?.add(part, bytes)?;
@@ -182,6 +211,43 @@ impl Incoming {
         if self.came > self.allowed {
             return Err(io::Error::other("a volume changes faster than it can be copied"));
         }
+        Ok(())
+    }
+
+    /// Ensures that no failover uses content that is not of a known checkpoint.
+    fn mark_incomplete(&mut self) -> io::Result<()> {
+        if self.note.epoch != 0 {
+            self.note = VolumeNote::default();
+            self.place.set_note(self.note)?;
+        }
+        Ok(())
+    }
+
+    /// Stores the received blocks durably, so that the decision of the volume set can commit them. A first copy stays
+    /// incomplete until [`Incoming::commit_prepared`].
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn prepare(&mut self, commit: &CommitV1) -> io::Result<()> {
+        let Some(since) = self.note.stamp else { return self.mark_incomplete() };
+        if let Some(damage) = self.place.damage()? {
+            return Err(io::Error::other(format!("the copy is damaged: {damage}")));
+        }
+        self.round(since)?.prepare(commit)
+    }
+
+    /// As [`Incoming::commit`], for a prepared checkpoint.
+    ///
+    /// # Errors
+    /// When the set was not committed, or the disk fails.
+    pub fn commit_prepared(&mut self, commit: &CommitV1) -> io::Result<()> {
+        if !decision::commits(&self.place, commit.stamp)? {
+            return Err(io::Error::other("the update of another volume of the placement group was aborted"));
+        }
+        if self.note.stamp.is_none() {
+            return self.commit(commit);
+        }
+        self.sealed = Some(*commit);
         Ok(())
     }
 
@@ -210,6 +276,7 @@ impl Incoming {
             self.image.set_len(commit.size_bytes)?;
         }
         self.note = VolumeNote { epoch: commit.stamp.epoch, stamp: Some(commit.stamp) };
+        self.checksums.advance(commit.stamp)?;
         self.place.set_note_of(self.note, self.image.try_clone()?)
     }
 
@@ -219,7 +286,7 @@ impl Incoming {
     /// When the disk fails: then this is done when the copy is needed.
     pub fn settle(&mut self) -> io::Result<()> {
         let Some(commit) = self.sealed.take() else { return Ok(()) };
-        take(&self.place, self.image.try_clone()?, &commit)?;
+        take(&self.place, self.image.try_clone()?, &mut self.checksums, &commit)?;
         (self.staged, self.came, self.allowed, self.owed) = (Blocks::default(), 0, VAIN_MAX, 0);
         self.note = self.place.note()?;
         self.round.as_mut().map_or(Ok(()), |round| round.next(commit.stamp))

@@ -1,6 +1,6 @@
 //! Messages between the home of a volume and its copies, apart from the blocks themselves; also the notes on a copy's disk.
 
-use fabric::ids::Digest;
+use fabric::ids::{Digest, VolumeId};
 use fabric::records;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -71,6 +71,30 @@ pub struct CommitV1 {
     pub size_bytes: u64,
 }
 
+/// The first phase of committing a volume set: store the received blocks, but do not apply them without a [`DecideV1`].
+/// Both phases are acknowledged by [`TakenV1`].
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PrepareV1 {
+    /// The checkpoint of this stream's volume.
+    pub commit: CommitV1,
+}
+
+/// A prepared member of a volume set.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PreparedV1 {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Its checkpoint.
+    pub stamp: StampV1,
+}
+
+/// The second phase: commit all members. Sent on the stream of each one, and stored on the receiver's disk.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct DecideV1 {
+    /// At most [`super::SET_VOLUMES_MAX`].
+    pub members: Vec<PreparedV1>,
+}
+
 /// The copy confirms the moment: its content is complete and on disk.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TakenV1 {
@@ -102,4 +126,6 @@ records!(
     TakenV1 = (486, 1),
     LookV1 = (521, 1),
     LookedV1 = (522, 1),
+    PrepareV1 = (595, 1),
+    DecideV1 = (596, 1),
 );

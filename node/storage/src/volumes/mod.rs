@@ -17,7 +17,7 @@ use async_trait::async_trait;
 use fabric::codes;
 use fabric::human::with_causes;
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::Beginning;
+use fabric::model::{Beginning, VolumeRecord};
 use fabric::rpc::Refusal;
 use thiserror::Error;
 
@@ -28,8 +28,12 @@ use crate::transfer::AskRoom;
 mod blocks;
 mod changes;
 mod check;
+mod checksums;
 mod comparing;
+mod damage;
+mod decision;
 mod device;
+mod dirty;
 mod folder;
 mod freeze;
 mod history;
@@ -42,6 +46,7 @@ mod messages;
 mod pace;
 mod place;
 mod round;
+mod set;
 pub(crate) mod superblock;
 #[cfg(test)]
 mod tests;
@@ -49,12 +54,14 @@ mod trace;
 
 pub(crate) use blocks::{BLOCK, Blocks};
 pub use comparing::Compared;
+pub use damage::Damage;
 pub use folder::percent_used;
 pub use host::HostVolumes;
 pub(crate) use image::{Image, PIECE, digest};
 pub use kept::{About, AboutV1, Aside, AsideV1, Kept, KeptV1, in_data_dir};
-pub use messages::{CommitV1, HaveV1, Stamp, StampV1, TakenV1};
+pub use messages::{CommitV1, DecideV1, HaveV1, PrepareV1, Stamp, StampV1, TakenV1};
 pub(crate) use messages::{CompareV1, DiffersV1, PartV1};
+pub use set::{PendingCommit, SET_VOLUMES_MAX, SetMember, SetRound, commit_set, member_failed};
 
 /// Why an operation on a volume failed.
 #[derive(Debug, Error)]
@@ -236,11 +243,12 @@ pub trait Volumes: Send + Sync {
     /// When the copy does not answer.
     async fn join(&self, volume: VolumeId, node: NodeId, copy: Pipe) -> Result<(), VolumeError>;
 
-    /// Updates the copies, and brings those that lack little to the moment `stamp`. Each round needs a stamp of its own.
+    /// Updates the copies of a volume set, and brings those that lack little to one instant. Returns a result for each
+    /// member, in the same order.
     ///
     /// # Errors
-    /// When the volume cannot be read.
-    async fn round(&self, volume: VolumeId, stamp: Stamp) -> Result<Round, VolumeError>;
+    /// When a volume cannot be read; [`VolumeError::Outrun`] when urgent work needs one, or the request is outdated.
+    async fn round_set(&self, set: &SetRound<'_>) -> Result<Vec<Round>, VolumeError>;
 
     /// Compares some pieces of complete copies with the volume, if the disks have time for that. The next round repairs the
     /// differences.
@@ -250,6 +258,30 @@ pub trait Volumes: Send + Sync {
     async fn compare(&self, volume: VolumeId) -> Result<Compared, VolumeError> {
         let _ = volume;
         Ok(Compared::default())
+    }
+
+    /// Sets the cluster's feature level, which decides the messages that copies understand.
+    fn set_feature_level(&self, _level: u32) {}
+
+    /// Checks a copy against its checksums before it becomes the primary of `epoch`.
+    ///
+    /// # Errors
+    /// [`VolumeError::Damaged`], which [`Volumes::damage`] reports from then on.
+    async fn verify(&self, _volume: VolumeId, _epoch: u64) -> Result<(), VolumeError> {
+        Ok(())
+    }
+
+    /// The known damage of the content on this node. Damaged content is never sent.
+    async fn damage(&self, _volume: VolumeId) -> Option<Damage> {
+        None
+    }
+
+    /// Treats corrupt blocks as valid data. The next sync sends them to the copies.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    async fn accept_damage(&self, _volume: VolumeId) -> Result<(), VolumeError> {
+        Ok(())
     }
 
     /// A description of the problem if the volume's file system has errors: then its copies should not be updated.
@@ -332,6 +364,19 @@ pub trait Volumes: Send + Sync {
     /// # Errors
     /// When the disk refuses.
     async fn describe(&self, volume: VolumeId, about: About) -> Result<(), VolumeError>;
+
+    /// Saves a deleted volume's record beside its content, for an undelete. Call it before [`Volumes::keep`].
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    async fn save_record(&self, _record: VolumeRecord) -> Result<(), VolumeError> {
+        Ok(())
+    }
+
+    /// The record that was saved with retained content.
+    async fn kept_record(&self, _kept: VolumeId) -> Option<VolumeRecord> {
+        None
+    }
 
     /// All contents that are set aside, oldest first.
     ///

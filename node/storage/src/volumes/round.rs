@@ -17,8 +17,10 @@ use fabric::ids::Digest;
 use fabric::wire;
 
 use super::blocks::BLOCK;
+use super::checksums::Checksums;
+use super::decision;
 use super::image::PIECE;
-use super::messages::{CommitV1, PartV1, Stamp, TakenV1};
+use super::messages::{CommitV1, PartV1, PrepareV1, Stamp, TakenV1};
 use super::place::VolumeDir;
 use crate::tree::write::{punch, write_sparsely};
 
@@ -99,7 +101,19 @@ impl Round {
     /// # Errors
     /// When the disk refuses.
     pub fn seal(&mut self, commit: &CommitV1) -> io::Result<()> {
-        self.say(SEAL, &[&self.sum.get()[..], &wire::encode(commit)].concat())?;
+        self.seal_with(&wire::encode(commit))
+    }
+
+    /// As [`Round::seal`], but the round only counts once the decision of its volume set is recorded.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn prepare(&mut self, commit: &CommitV1) -> io::Result<()> {
+        self.seal_with(&wire::encode(&PrepareV1 { commit: *commit }))
+    }
+
+    fn seal_with(&mut self, record: &[u8]) -> io::Result<()> {
+        self.say(SEAL, &[&self.sum.get()[..], record].concat())?;
         self.file.flush()?;
         self.file.get_ref().sync_data()
     }
@@ -125,7 +139,7 @@ impl Round {
 pub fn forget(place: &VolumeDir) -> io::Result<()> {
     match fs::remove_file(place.file(ROUND)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
+        _ => decision::remove(place),
     }
 }
 
@@ -192,8 +206,11 @@ pub fn sealed(place: &VolumeDir, since: Option<Stamp>) -> io::Result<Option<Comm
                 sum.add(first, count, &bytes.as_deref().map_or_else(Digest::default, Digest::of));
             }
             Some(Entry::Seal(words)) => {
-                let commit = words.strip_prefix(&sum.get()).and_then(|commit| wire::decode(commit).ok());
-                return Ok(commit);
+                let Some(record) = words.strip_prefix(&sum.get()) else { return Ok(None) };
+                return match wire::decode::<PrepareV1>(record) {
+                    Ok(PrepareV1 { commit }) => Ok(decision::commits(place, commit.stamp)?.then_some(commit)),
+                    Err(_) => Ok(wire::decode(record).ok()),
+                };
             }
             Some(Entry::Since(_)) | None => return Ok(None),
         }
@@ -204,7 +221,7 @@ pub fn sealed(place: &VolumeDir, since: Option<Stamp>) -> io::Result<Option<Comm
 ///
 /// # Errors
 /// When the disk fails.
-pub fn apply(place: &VolumeDir, image: &File, commit: &CommitV1) -> io::Result<()> {
+pub fn apply(place: &VolumeDir, image: &File, checksums: &Checksums, commit: &CommitV1) -> io::Result<()> {
     if image.metadata()?.len() < commit.size_bytes {
         image.set_len(commit.size_bytes)?;
         // Flushed before a superblock with the new size is written: otherwise the image might look truncated.
@@ -214,7 +231,10 @@ pub fn apply(place: &VolumeDir, image: &File, commit: &CommitV1) -> io::Result<(
     let Some(mut entries) = Entries::open(place)? else { return Ok(()) };
     loop {
         match entries.next()? {
-            Some(Entry::Part { first, count, bytes }) => write(image, first, count, bytes.as_deref())?,
+            Some(Entry::Part { first, count, bytes }) => {
+                write(image, first, count, bytes.as_deref())?;
+                checksums.record(first, count, bytes.as_deref())?;
+            }
             Some(Entry::Since(_)) => {}
             Some(Entry::Seal(_)) | None => return Ok(()),
         }
@@ -256,7 +276,7 @@ mod tests {
         round.seal(&CommitV1 { stamp: stamp(3), ..commit }).unwrap();
         assert_eq!(sealed(&place, Some(stamp(2))).unwrap().unwrap().stamp, stamp(3));
         let image = File::options().read(true).write(true).create_new(true).open(place.file("image")).unwrap();
-        apply(&place, &image, &commit).unwrap();
+        apply(&place, &image, &Checksums::open(&place, None).unwrap(), &commit).unwrap();
         let content = fs::read(place.file("image")).unwrap();
         assert_eq!((content.len(), content[9 * BLOCK as usize], content[0]), (1 << 20, 8, 0));
 

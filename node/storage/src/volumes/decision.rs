@@ -1,0 +1,60 @@
+//! The commit record of a volume set on the receiving node.
+//!
+//! An empty file is linked into the directory of every member, and then written once. That write commits all members.
+//! After a crash each member recovers from its own directory, and the file disappears with its last link.
+#![expect(clippy::disallowed_methods, reason = "volumes are files of the host, below the seam of volumes")]
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+
+use fabric::wire;
+
+use super::messages::{DecideV1, Stamp};
+use super::place::VolumeDir;
+
+const DECISION: &str = "decision";
+
+/// Commits the prepared rounds in these directories.
+///
+/// # Errors
+/// When the disk fails. Either all rounds are committed then, or none.
+pub fn record(places: &[VolumeDir], decision: &DecideV1) -> io::Result<()> {
+    let Some((first, others)) = places.split_first() else { return Ok(()) };
+    // An old file is never overwritten: a former member may still need it.
+    places.iter().try_for_each(remove)?;
+    let path = first.file(DECISION);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+    others.iter().try_for_each(|place| fs::hard_link(&path, place.file(DECISION)))?;
+    places.iter().try_for_each(|place| File::open(&place.0)?.sync_all())?;
+    file.write_all(&wire::encode(decision))?;
+    file.sync_all()
+}
+
+/// Whether the round that was prepared with this stamp is committed.
+///
+/// # Errors
+/// When the disk fails.
+pub fn commits(place: &VolumeDir, stamp: Stamp) -> io::Result<bool> {
+    let mut file = match File::open(place.file(DECISION)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        opened => opened?,
+    };
+    let mut frame = Vec::new();
+    file.read_to_end(&mut frame)?;
+    // The daemon that wrote the file may have been killed before it flushed it.
+    file.sync_all()?;
+    let decision = wire::decode::<DecideV1>(&frame);
+    Ok(decision.is_ok_and(|decision| decision.members.iter().any(|member| member.stamp == stamp)))
+}
+
+/// Removes a member's link to the decision.
+///
+/// # Errors
+/// When the disk fails.
+pub fn remove(place: &VolumeDir) -> io::Result<()> {
+    match fs::remove_file(place.file(DECISION)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}

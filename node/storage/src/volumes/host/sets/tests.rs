@@ -1,0 +1,118 @@
+//! The receiving side of a set commit, interrupted at each step.
+
+use std::fs::OpenOptions;
+use std::sync::Arc;
+
+use fabric::ids::Digest;
+use fabric::model::Beginning;
+use tempfile::TempDir;
+
+use super::*;
+use crate::stream::{IDLE_MAX, write_block};
+use crate::volumes::messages::{CommitV1, HaveV1, PartV1, PreparedV1};
+use crate::volumes::place::IMAGE;
+use crate::volumes::{BLOCK, Image, PendingCommit, Volumes, commit_set, superblock};
+
+const MEMBERS: [VolumeId; 2] = [VolumeId([1; 16]), VolumeId([2; 16])];
+const SIZE: u64 = 1 << 20;
+
+fn commit(nonce: u64) -> CommitV1 {
+    CommitV1 { stamp: Stamp { epoch: 1, at_ms: nonce, nonce }, size_bytes: SIZE }
+}
+
+fn second_decision() -> DecideV1 {
+    DecideV1 { members: MEMBERS.map(|volume| PreparedV1 { volume, stamp: commit(2).stamp }).to_vec() }
+}
+
+async fn connect(node: Arc<HostVolumes>, volume: VolumeId) -> Pipe {
+    let [mut near, far] = <[_; 2]>::from(tokio::io::duplex(1 << 20)).map(|end| {
+        let (reader, writer) = tokio::io::split(end);
+        Pipe { reader: Box::new(reader), writer: Box::new(writer) }
+    });
+    tokio::spawn(async move { node.receive(volume, far, &mut |_| None).await });
+    read_record::<HaveV1>(&mut near.reader, IDLE_MAX).await.unwrap();
+    near
+}
+
+async fn send_block(pipe: &mut Pipe, first: u64, bytes: &[u8]) {
+    write_record(&mut pipe.writer, &PartV1 { first, count: 1, digest: Digest::of(bytes) }).await.unwrap();
+    write_block(&mut pipe.writer, Some(bytes)).await.unwrap();
+}
+
+async fn is_acknowledged(pipe: &mut Pipe, message: &impl Record) -> bool {
+    write_record(&mut pipe.writer, message).await.unwrap();
+    read_record::<TakenV1>(&mut pipe.reader, IDLE_MAX).await.is_ok()
+}
+
+fn start(directory: &TempDir) -> Arc<HostVolumes> {
+    Arc::new(HostVolumes::new(directory.path().join("volumes"), "test".into()))
+}
+
+/// A node that has committed content 1 of both members, and prepared content 2 of the first `count`.
+async fn prepared(count: usize) -> (TempDir, Arc<HostVolumes>, Vec<Pipe>) {
+    let directory = tempfile::tempdir().unwrap();
+    let (node, mut pipes) = (start(&directory), Vec::new());
+    for volume in MEMBERS {
+        let mut pipe = connect(node.clone(), volume).await;
+        send_block(&mut pipe, 0, &superblock::fake(SIZE)).await;
+        send_block(&mut pipe, 1, &[1; BLOCK as usize]).await;
+        pipes.push(pipe);
+    }
+    let pending = pipes.iter_mut().zip(MEMBERS).map(|(pipe, volume)| PendingCommit { volume, commit: commit(1), pipe });
+    commit_set(&mut pending.collect::<Vec<_>>(), true).await.unwrap();
+    for pipe in &mut pipes[..count] {
+        send_block(pipe, 1, &[2; BLOCK as usize]).await;
+        assert!(is_acknowledged(pipe, &PrepareV1 { commit: commit(2) }).await);
+    }
+    (directory, node, pipes)
+}
+
+/// Starts the next epoch from the copy, and returns its content.
+async fn fail_over(node: &HostVolumes, volume: VolumeId) -> u8 {
+    node.begin(volume, 2, Beginning::Epoch(1), SIZE).await.unwrap();
+    Image::open(&node.place(volume).file(IMAGE)).unwrap().read(1, 1).unwrap()[0]
+}
+
+async fn contents(node: &HostVolumes) -> [u8; 2] {
+    [fail_over(node, MEMBERS[0]).await, fail_over(node, MEMBERS[1]).await]
+}
+
+#[tokio::test]
+async fn a_crash_before_the_decision_commits_no_member() {
+    for count in [1, 2] {
+        let (directory, ..) = prepared(count).await;
+        assert_eq!(contents(&start(&directory)).await, [1, 1]);
+    }
+}
+
+#[tokio::test]
+async fn a_crash_after_one_member_was_applied_commits_all() {
+    let (directory, node, mut pipes) = prepared(2).await;
+    assert!(is_acknowledged(&mut pipes[0], &second_decision()).await);
+    assert_eq!(fail_over(&node, MEMBERS[0]).await, 2);
+    node.remove(MEMBERS[0]).await.unwrap();
+    assert_eq!(fail_over(&start(&directory), MEMBERS[1]).await, 2);
+}
+
+#[tokio::test]
+async fn a_torn_decision_commits_no_member() {
+    let (directory, node, _pipes) = prepared(2).await;
+    node.decide(second_decision()).await.unwrap();
+    OpenOptions::new().write(true).open(node.place(MEMBERS[0]).file("decision")).unwrap().set_len(30).unwrap();
+    assert_eq!(contents(&start(&directory)).await, [1, 1]);
+}
+
+#[tokio::test]
+async fn a_decision_is_refused_once_a_failover_uses_a_member() {
+    let (_directory, node, mut pipes) = prepared(2).await;
+    fail_over(&node, MEMBERS[1]).await;
+    assert!(!is_acknowledged(&mut pipes[0], &second_decision()).await);
+    assert_eq!(contents(&node).await, [1, 1]);
+}
+
+#[tokio::test]
+async fn a_decision_is_refused_if_a_member_is_not_prepared() {
+    let (_directory, node, mut pipes) = prepared(1).await;
+    assert!(!is_acknowledged(&mut pipes[0], &second_decision()).await);
+    assert_eq!(contents(&node).await, [1, 1]);
+}

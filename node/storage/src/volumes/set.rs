@@ -1,0 +1,134 @@
+//! Volume sets: volumes that are copied at one instant, and that each node commits together or not at all.
+//!
+//! Each member has its own stream to a node, so the commit has two phases. The node first stores the changes of every
+//! member without applying them, and then records one decision for all (`decision`). The simulator shares this file.
+
+use std::time::Duration;
+
+use fabric::ids::{NodeId, VolumeId};
+use fabric::rpc::Refusal;
+use fabric::wire;
+
+use super::VolumeError;
+use super::messages::{CommitV1, DecideV1, PrepareV1, PreparedV1, Stamp, TakenV1};
+use crate::images::Pipe;
+use crate::stream::{flush, read_record, write_frame};
+
+/// Most volumes in a set. Each one takes a stream of the connection to a node.
+pub const SET_VOLUMES_MAX: usize = 128;
+/// Timeout for each phase of a commit, in which the receiver writes to its disk.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// One volume in a [`SetRound`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SetMember {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The stamp of its new checkpoint. Each round needs a new one.
+    pub stamp: Stamp,
+    /// The copies to update. Other joined copies belong to other tasks, and are left alone.
+    pub copies: Vec<NodeId>,
+    /// The nodes that must not commit any other member without this one.
+    pub required: Vec<NodeId>,
+}
+
+/// A request to bring the copies of several volumes to one instant.
+pub struct SetRound<'a> {
+    /// The volumes, each one once.
+    pub members: Vec<SetMember>,
+    /// Whether the receivers support the two-phase commit. Without it, a failure can commit a part of the set.
+    pub atomic: bool,
+    /// Whether the request is still valid. Called between the checkpoint and its commit, because a machine may have
+    /// started to write to an additional volume by then.
+    pub is_current: &'a (dyn Fn() -> bool + Sync),
+}
+
+impl SetRound<'_> {
+    /// The nodes that receive any member, in ascending order.
+    pub fn nodes(&self) -> Vec<NodeId> {
+        let mut nodes: Vec<NodeId> = self.members.iter().flat_map(|member| member.copies.iter().copied()).collect();
+        nodes.sort();
+        nodes.dedup();
+        nodes
+    }
+
+    /// The indexes of the members that a node may commit: all that are ready, or none if a required one is not.
+    pub fn committable(&self, node: NodeId, is_ready: &dyn Fn(usize) -> bool) -> Vec<usize> {
+        let mut ready = Vec::new();
+        for (index, member) in self.members.iter().enumerate() {
+            if member.copies.contains(&node) && is_ready(index) {
+                ready.push(index);
+            } else if member.required.contains(&node) {
+                return Vec::new();
+            }
+        }
+        ready
+    }
+}
+
+/// The reason given for a copy that is not updated because the copy of another member failed.
+pub fn member_failed() -> Refusal {
+    Refusal::new("volume", "failed to copy another volume of the same placement group")
+}
+
+/// A member whose changed blocks were all sent to a node.
+pub struct PendingCommit<'a> {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Its checkpoint.
+    pub commit: CommitV1,
+    /// Its stream to the node.
+    pub pipe: &'a mut Pipe,
+}
+
+/// Commits members of a set on one node.
+///
+/// # Errors
+/// When a stream fails. None of the streams can be used afterwards.
+pub async fn commit_set(members: &mut [PendingCommit<'_>], atomic: bool) -> Result<(), VolumeError> {
+    if !atomic || members.len() < 2 {
+        return exchange(members, &|commit| wire::encode(&commit)).await;
+    }
+    exchange(members, &|commit| wire::encode(&PrepareV1 { commit })).await?;
+    let prepared = members.iter().map(|member| PreparedV1 { volume: member.volume, stamp: member.commit.stamp });
+    let decision = DecideV1 { members: prepared.collect() };
+    exchange(members, &|_| wire::encode(&decision)).await
+}
+
+/// Sends one message on each stream, then waits for all acknowledgements.
+async fn exchange(
+    members: &mut [PendingCommit<'_>],
+    message: &(dyn Fn(CommitV1) -> Vec<u8> + Sync),
+) -> Result<(), VolumeError> {
+    for member in members.iter_mut() {
+        write_frame(&mut member.pipe.writer, &message(member.commit)).await?;
+        flush(&mut member.pipe.writer).await?;
+    }
+    for member in members {
+        read_record::<TakenV1>(&mut member.pipe.reader, PHASE_TIMEOUT).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_commits_nothing_without_a_required_member() {
+        let node = NodeId([1; 32]);
+        let member = |number, required: &[NodeId]| SetMember {
+            volume: VolumeId([number; 16]),
+            stamp: Stamp { epoch: 1, at_ms: 1, nonce: 1 },
+            copies: vec![node],
+            required: required.to_vec(),
+        };
+        let members = vec![member(0, &[node]), member(1, &[node]), member(2, &[])];
+        let mut set = SetRound { members, atomic: true, is_current: &|| true };
+        assert_eq!(set.committable(node, &|_| true), [0, 1, 2]);
+        assert_eq!(set.committable(node, &|index| index != 2), [0, 1], "a new member does not delay the others");
+        assert!(set.committable(node, &|index| index != 1).is_empty());
+        set.members[0].copies.clear();
+        assert!(set.committable(node, &|_| true).is_empty());
+    }
+}
