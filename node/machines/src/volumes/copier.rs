@@ -1,7 +1,7 @@
 //! Keeps the copies of this node's volumes up to date.
 //!
-//! Each volume has its own rounds: every few seconds, its copies are updated to the same point in time. Writers are
-//! paused during a part of the round; the longer the pause, the later the next round.
+//! Each volume set has its own task: every few seconds, the copies of all members are updated to the same instant. Writers
+//! are paused during a part of the round; the longer the pause, the later the next round.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,21 +9,26 @@ use std::time::Duration;
 
 use fabric::events::Happening;
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{Desired, MachineRecord, VolumeHome, VolumeRecord};
+use fabric::model::{Beginning, Desired, MachineRecord, VolumeHome, VolumeRecord};
 use fabric::rpc::{Kind, Refusal};
+use fabric::seams::draw;
 use fabric::transport::Class;
 use fabric::{human, records, wire};
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::cluster::{Cluster, until};
+use smartnode_member::cluster::until;
+use smartnode_storage::volumes::{Round, VolumeError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::following::ERRORS;
-use super::{holders, home_here, moment};
+use super::holders;
+use super::sets::{self, Member};
 use crate::context::Context;
+
+mod listing;
 
 /// A stream that brings a copy of a volume up to date.
 pub const COPY: Kind = 365;
@@ -47,59 +52,106 @@ pub struct CopyAskV1 {
 
 records!(CopyAskV1 = (487, 1));
 
-/// A volume of this node that has copies or is to have some.
-fn copied(cluster: &Cluster, id: VolumeId) -> Option<(VolumeRecord, VolumeHome)> {
-    let volume = cluster.ledger.read(|state| state.volumes.get(&id).cloned())?;
-    let home = home_here(cluster, &volume).filter(|home| home.settled)?;
-    (volume.copies_wanted > 0 || !volume.copies.is_empty()).then_some((volume, home))
+/// Whether a volume has settled, and has copies or is to have some.
+fn is_copied(volume: &VolumeRecord) -> bool {
+    let is_settled = !volume.deleted && volume.home.is_some_and(|home| home.settled);
+    is_settled && (volume.copies_wanted > 0 || !volume.copies.is_empty())
+}
+
+/// The configuration of a set member. When it changes, the set's task ends, and a new one starts with a round.
+#[derive(Debug, PartialEq, Eq)]
+struct Config {
+    volume: VolumeId,
+    home: Option<VolumeHome>,
+    copies_wanted: u32,
+    every_ms: u64,
+    is_copied: bool,
+    is_stranded: bool,
+    has_ineligible_copy: bool,
+}
+
+/// The configuration of all members of a volume's set on this node.
+fn configs(state: &State, id: VolumeId, me: NodeId) -> Vec<Config> {
+    let config = |volume: &VolumeRecord| Config {
+        volume: volume.id,
+        home: volume.home,
+        copies_wanted: volume.copies_wanted,
+        every_ms: volume.every_ms,
+        is_copied: is_copied(volume),
+        is_stranded: is_stranded(state, volume),
+        has_ineligible_copy: holders::has_ineligible_copy(state, volume),
+    };
+    sets::on_node(state, id, me).into_iter().map(config).collect()
+}
+
+fn is_current(state: &State, set: &[Config], me: NodeId) -> bool {
+    set.first().is_some_and(|first| configs(state, first.volume, me) == set)
 }
 
 /// Copies until the node stops.
 pub async fn run(context: Arc<Context>) {
     let cluster = &context.cluster;
-    let (mut ledger, mut copying, mut busy) = (cluster.ledger.changed(), JoinSet::new(), BTreeSet::new());
+    let (mut ledger, mut tasks) = (cluster.ledger.changed(), JoinSet::new());
+    let (mut busy, mut tracked) = (BTreeSet::new(), BTreeSet::new());
     loop {
-        let here: Vec<VolumeId> =
-            cluster.ledger.read(|state| state.volumes_on(cluster.me).map(|volume| volume.id).collect());
-        for id in here {
-            if !busy.contains(&id) && copied(cluster, id).is_some() {
-                busy.insert(id);
-                copying.spawn(copy(context.clone(), id));
+        let copied: BTreeSet<VolumeId> = cluster.ledger.read(|state| {
+            let is_here = |volume: &&VolumeRecord| volume.home.is_some_and(|home| home.node == cluster.me);
+            let here = state.volumes_on(cluster.me).filter(is_here);
+            here.filter(|volume| is_copied(volume)).map(|volume| volume.id).collect()
+        });
+        for id in &tracked - &copied {
+            if !busy.contains(&id) {
+                tracked.remove(&id);
+                context.hosting.copying.forget(id);
+            }
+        }
+        for id in copied {
+            if busy.contains(&id) {
+                continue;
+            }
+            // When sets merge, their old tasks have to end first.
+            let set = cluster.ledger.read(|state| configs(state, id, cluster.me));
+            if !set.iter().any(|member| busy.contains(&member.volume)) {
+                busy.extend(set.iter().map(|member| member.volume));
+                tracked.extend(set.iter().map(|member| member.volume));
+                tasks.spawn(copy(context.clone(), set));
             }
         }
         tokio::select! {
             biased;
-            Some(Ok(id)) = copying.join_next() => {
-                busy.remove(&id);
-            }
+            Some(Ok(set)) = tasks.join_next() => for member in set {
+                busy.remove(&member.volume);
+            },
             changed = ledger.changed() => if changed.is_err() { return },
         }
     }
 }
 
-/// Runs the rounds of one volume, until it has no copies to update from here.
-async fn copy(context: Arc<Context>, id: VolumeId) -> VolumeId {
-    while let Some((volume, home)) = copied(&context.cluster, id) {
-        let begun = Instant::now();
-        let pause = round(&context, &volume, home).await.unwrap_or_else(|refusal| {
-            tracing::info!(volume = %volume.name, reason = %refusal, "a volume is not copied now");
-            Duration::ZERO
-        });
-        let every = Duration::from_millis(volume.every_ms).saturating_sub(begun.elapsed());
-        let wishes = |state: &State, volume: &VolumeRecord| {
-            (volume.copies_wanted, volume.every_ms, volume.home, volume.deleted, is_stranded(state, volume))
+/// Runs the rounds of one set, until its configuration changes.
+async fn copy(context: Arc<Context>, set: Vec<Config>) -> Vec<Config> {
+    let cluster = &context.cluster;
+    // A stranded machine can start on another node as soon as the copies there are complete.
+    let interval_ms = |member: &Config| if member.is_stranded { 0 } else { member.every_ms };
+    let every_ms = set.iter().filter(|member| member.is_copied).map(interval_ms).min().unwrap_or_default();
+    while cluster.ledger.read(|state| is_current(state, &set, cluster.me)) {
+        let started = Instant::now();
+        let updated = update(&context, &set).await;
+        let remaining = Duration::from_millis(every_ms).saturating_sub(started.elapsed());
+        let delay = match updated {
+            Ok(Update::Done { pause }) => remaining.max(pause * CALM),
+            Ok(Update::Interrupted) => Duration::ZERO,
+            Err(refusal) => {
+                tracing::info!(volume = %set[0].volume.short(), reason = %refusal, "failed to update volume copies");
+                remaining
+            }
         };
-        let asked = context.cluster.ledger.read(|state| wishes(state, &volume));
-        // Its machine can start on another node as soon as the copy there is complete, so there is no pause.
-        let every = if asked.4 { Duration::ZERO } else { every };
         tokio::select! {
             biased;
-            () = tokio::time::sleep(every.max(REST).max(pause * CALM)) => {}
-            () = until(&context.cluster, |state| state.volumes.get(&id).is_none_or(|now| wishes(state, now) != asked)) => {}
+            () = tokio::time::sleep(delay.max(REST)) => {}
+            () = until(cluster, |state| !is_current(state, &set, cluster.me)) => {}
         }
     }
-    context.hosting.copying.forget(id);
-    id
+    set
 }
 
 /// Whether the machines that are to write to the volume have no node, perhaps since they do not start at the volume's
@@ -111,12 +163,16 @@ fn is_stranded(state: &State, volume: &VolumeRecord) -> bool {
     writers.iter().any(waits) && writers.iter().all(|user| user.placement.is_none())
 }
 
-/// The node to which a machine is taking the volume now: the move updates the copy there.
-fn travels_to(cluster: &Cluster, volume: &VolumeRecord) -> Option<NodeId> {
-    cluster.ledger.read(|state| {
-        let moving = |user: &&MachineRecord| user.placement?.moving.map(|moving| moving.to);
-        state.users_of(volume).iter().find_map(moving)
-    })
+/// The nodes to which members of a set are moving. The move updates the copies there.
+fn destinations(context: &Context, set: &[Config]) -> BTreeSet<NodeId> {
+    let carried = set.iter().filter_map(|member| context.hosting.copying.carried_to(member.volume));
+    let mut nodes: BTreeSet<NodeId> = carried.collect();
+    context.cluster.ledger.read(|state| {
+        let volumes = set.iter().filter_map(|member| state.volumes.get(&member.volume));
+        let users = volumes.flat_map(|volume| state.users_of(volume));
+        nodes.extend(users.filter_map(|user| Some(user.placement?.moving?.to)));
+    });
+    nodes
 }
 
 /// Lets a node take part in the rounds of one of this node's volumes, with its copy.
@@ -136,68 +192,180 @@ fn unfit(context: &Context, volume: &VolumeRecord, now_ms: u64) -> BTreeSet<Node
     together.iter().flat_map(of).collect()
 }
 
-/// Updates all copies to one point in time; those that lack much take several rounds. Gives how long writers were
-/// paused in the last round.
-async fn round(context: &Context, volume: &VolumeRecord, home: VolumeHome) -> Result<Duration, Refusal> {
-    let (cluster, copying) = (&context.cluster, &context.hosting.copying);
-    let now_ms = cluster.ledger.now_ms();
-    copying.note(volume.id, |copies| {
-        copies.count(volume.copies.len(), volume.copies_wanted as usize, now_ms);
-    });
-    let unfit = unfit(context, volume, now_ms);
-    let chosen = holders::of(cluster, volume, unfit.clone()).await?;
-    let mut nodes = holders::taking_part(volume, &chosen, &unfit);
-    let travels_to = travels_to(cluster, volume).or_else(|| copying.carried_to(volume.id));
-    nodes.retain(|node| Some(*node) != travels_to);
-    if nodes.is_empty() {
-        return settle(cluster, volume.id, home, (&[], &[])).await.map(|()| Duration::ZERO);
+/// How an update of a set has ended.
+enum Update {
+    /// All copies that keep up are current. Writers were paused for this long in the last round.
+    Done { pause: Duration },
+    /// Other work needed a volume, so the update should be retried soon.
+    Interrupted,
+}
+
+/// The volumes and nodes of one update.
+struct Plan {
+    volumes: Vec<VolumeRecord>,
+    /// One for each volume.
+    members: Vec<Member>,
+    /// The nodes that are to have copies, best first.
+    chosen: Vec<NodeId>,
+}
+
+fn epoch(volume: &VolumeRecord) -> u64 {
+    volume.home.map_or(0, |home| home.epoch)
+}
+
+/// Assigns nodes to volumes. Each volume takes a prefix of the same list, so that the first nodes have all of them.
+async fn plan(context: &Context, volumes: Vec<VolumeRecord>, excluded: &BTreeSet<NodeId>) -> Result<Plan, Refusal> {
+    let Some(widest) = volumes.iter().max_by_key(|volume| volume.copies_wanted) else {
+        return Ok(Plan { volumes, members: Vec::new(), chosen: Vec::new() });
+    };
+    let unfit = unfit(context, widest, context.cluster.ledger.stamp_ms());
+    let chosen = holders::of(&context.cluster, widest, unfit.clone()).await?;
+    let own = |volume: &VolumeRecord| -> BTreeSet<NodeId> {
+        let prefix = &chosen[..chosen.len().min(volume.copies_wanted as usize)];
+        holders::taking_part(volume, prefix, &unfit).into_iter().collect()
+    };
+    let all = &volumes.iter().flat_map(own).collect::<BTreeSet<NodeId>>() - excluded;
+    // A node that receives any member also needs all others that are listed on it.
+    let member = |volume: &VolumeRecord| Member {
+        volume: volume.id,
+        epoch: epoch(volume),
+        nodes: (&own(volume) | &sets::listed(context, volume.id)).intersection(&all).copied().collect(),
+    };
+    let members = volumes.iter().map(member).collect();
+    Ok(Plan { volumes, members, chosen })
+}
+
+/// Whether a failover would discard the content of an unsettled volume, by going back to an earlier epoch or to an empty
+/// file system. The copies of the other members must not get ahead of that.
+async fn would_roll_back(context: &Context, volume: &VolumeRecord) -> bool {
+    let Some(home) = volume.home.filter(|home| !home.settled) else { return false };
+    if home.begins != Beginning::Empty {
+        return home.from.is_some() || !volume.copies.is_empty();
     }
-    if let Some(problem) = context.hosting.volumes.ailing(volume.id).await {
-        // The copies have the content from before the errors, and keep it.
-        let refusal = Refusal::new(ERRORS, problem);
-        copying.note(volume.id, |copies| nodes.iter().for_each(|node| copies.refused(*node, &refusal, now_ms)));
+    let is_starting = |user: &&MachineRecord| user.desired == Desired::Running && user.placement.is_some();
+    context.cluster.ledger.read(|state| state.users_of(volume).iter().any(is_starting))
+        && context.hosting.volumes.held().await.is_ok_and(|held| held.contains_key(&volume.id))
+}
+
+/// Removes members with errors from the plan, so that their copies keep the content from before the errors.
+///
+/// # Errors
+/// When the whole set has to wait, to stay at the same instant as a member that cannot be sent.
+async fn check(context: &Context, all: &[VolumeRecord], plan: &mut Plan) -> Result<(), Refusal> {
+    let now_ms = context.cluster.ledger.stamp_ms();
+    let report = |member: &Member, refusal: &Refusal| {
+        let copying = &context.hosting.copying;
+        copying
+            .note(member.volume, |copies| member.nodes.iter().for_each(|node| copies.refused(*node, refusal, now_ms)));
+    };
+    for volume in all {
+        let mut problem = "not ready yet".to_owned();
+        if let Some(index) = plan.members.iter().position(|member| member.volume == volume.id) {
+            let Some(errors) = super::damage::blocks_sync(context, volume.id).await else { continue };
+            plan.volumes.remove(index);
+            report(&plan.members.remove(index), &Refusal::new(ERRORS, errors.clone()));
+            if sets::listed(context, volume.id).is_empty() {
+                continue;
+            }
+            problem = errors;
+        } else if !would_roll_back(context, volume).await {
+            continue;
+        }
+        let refusal = Refusal::new(ERRORS, format!("waiting for volume {}: {problem}", volume.name));
+        plan.members.iter().for_each(|member| report(member, &refusal));
         return Err(refusal);
     }
-    let joined = join_all(nodes.iter().map(|node| join(context, volume.id, home.epoch, *node))).await;
-    for (node, joined) in nodes.iter().zip(joined) {
-        if let Err(refusal) = joined {
-            tracing::info!(volume = %volume.name, node = %node.short(), reason = %refusal, "a copy takes no part");
-            copying.note(volume.id, |copies| copies.refused(*node, &refusal, now_ms));
+    Ok(())
+}
+
+/// Adds a copy to the rounds, or records why that failed.
+async fn connect(context: &Context, member: &Member, node: NodeId) {
+    let joined = match holders::check_up(&context.cluster, node) {
+        Ok(()) => join(context, member.volume, member.epoch, node).await,
+        down => down,
+    };
+    if let Err(refusal) = joined {
+        let (volume, now_ms) = (member.volume, context.cluster.ledger.stamp_ms());
+        tracing::info!(volume = %volume.short(), node = %node.short(), reason = %refusal, "failed to open a volume copy");
+        context.hosting.copying.note(volume, |copies| copies.refused(node, &refusal, now_ms));
+    }
+}
+
+/// Updates all copies of a set to one instant; those that lack much take several rounds.
+async fn update(context: &Context, set: &[Config]) -> Result<Update, Refusal> {
+    let (cluster, now_ms) = (&context.cluster, context.cluster.ledger.stamp_ms());
+    let is_unchanged = || cluster.ledger.read(|state| is_current(state, set, cluster.me));
+    let all: Vec<VolumeRecord> = cluster
+        .ledger
+        .read(|state| set.iter().filter_map(|member| state.volumes.get(&member.volume).cloned()).collect());
+    let mut volumes = Vec::new();
+    for volume in &all {
+        if !is_copied(volume) {
+            continue;
+        }
+        let wanted = volume.copies_wanted as usize;
+        context.hosting.copying.note(volume.id, |copies| copies.count(volume.copies.len(), wanted, now_ms));
+        match wanted {
+            0 => publish(context, volume, BTreeSet::new(), false).await?,
+            _ => volumes.push(volume.clone()),
         }
     }
-    let done = follow(context, volume, home, &nodes).await;
-    for node in &nodes {
-        context.hosting.volumes.leave(volume.id, *node).await;
+    let moving_to = destinations(context, set);
+    let mut plan = plan(context, volumes, &moving_to).await?;
+    if plan.members.iter().all(|member| member.nodes.is_empty()) {
+        settle(context, &plan, &vec![Round::default(); plan.members.len()]).await?;
+        return Ok(Update::Done { pause: Duration::ZERO });
     }
+    check(context, &all, &mut plan).await?;
+    let mut connecting = Vec::new();
+    for member in &plan.members {
+        member.nodes.iter().for_each(|node| connecting.push(connect(context, member, *node)));
+    }
+    join_all(connecting).await;
+    let done = follow(context, &plan, &|| is_unchanged() && destinations(context, set) == moving_to).await;
+    // All at once: a move to one of these nodes has to reconnect each time that it loses a stream.
+    let mut leaving = Vec::new();
+    for member in &plan.members {
+        member.nodes.iter().for_each(|node| leaving.push(context.hosting.volumes.leave(member.volume, *node)));
+    }
+    join_all(leaving).await;
     done
 }
 
-async fn follow(
-    context: &Context,
-    volume: &VolumeRecord,
-    home: VolumeHome,
-    nodes: &[NodeId],
-) -> Result<Duration, Refusal> {
-    let (id, volumes) = (volume.id, &context.hosting.volumes);
-    loop {
-        let stamp = moment(context, home.epoch);
-        let round = volumes.round(id, stamp).await?;
-        let is_unfit = context.hosting.copying.note(id, |copies| {
-            copies.note(nodes, stamp.at_ms, &round);
-            let unfit = copies.unfit(stamp.at_ms, volume.every_ms);
-            nodes.iter().any(|node| unfit.contains(node))
-        });
-        let complete: Vec<NodeId> = nodes.iter().copied().filter(|node| round.copies.contains(node)).collect();
-        settle(&context.cluster, id, home, (&complete, &round.bare)).await?;
-        let is_over = copied(&context.cluster, id).is_none_or(|(_, now)| now != home);
-        // If a node falls behind, another one may do better: the next round chooses.
-        let is_over = is_over || is_unfit;
-        let is_done = is_over || !round.behind.keys().any(|node| nodes.contains(node));
-        if is_done && (is_over || !compare(context, volume).await) {
-            return Ok(round.pause);
+/// Runs rounds until no copy is behind.
+async fn follow(context: &Context, plan: &Plan, is_current: &(dyn Fn() -> bool + Sync)) -> Result<Update, Refusal> {
+    while is_current() {
+        let (at_ms, rounds) = match sets::round(context, &plan.members, is_current).await {
+            Err(VolumeError::Outrun) => break,
+            result => result?,
+        };
+        let mut is_unfit = false;
+        for ((volume, member), round) in plan.volumes.iter().zip(&plan.members).zip(&rounds) {
+            is_unfit |= context.hosting.copying.note(volume.id, |copies| {
+                copies.note(&member.nodes, at_ms, round);
+                copies.unfit(at_ms, volume.every_ms).iter().any(|node| member.nodes.contains(node))
+            });
         }
-        tokio::time::sleep(round.pause * CALM).await;
+        settle(context, plan, &rounds).await?;
+        let pause = sets::pause(&rounds);
+        // If a node falls behind, another one may do better: the next update chooses.
+        if is_unfit || (rounds.iter().all(|round| round.behind.is_empty()) && !needs_repair(context, plan).await) {
+            return Ok(Update::Done { pause });
+        }
+        tokio::time::sleep(pause * CALM).await;
     }
+    Ok(Update::Interrupted)
+}
+
+/// Compares some content of the members with their copies. The order is random, because the first member may use up the
+/// disk time that is available for this.
+async fn needs_repair(context: &Context, plan: &Plan) -> bool {
+    let first = usize::from(u16::from_le_bytes(draw(&*context.seams.entropy)));
+    let mut is_needed = false;
+    for index in first..first + plan.volumes.len() {
+        is_needed |= compare(context, &plan.volumes[index % plan.volumes.len()]).await;
+    }
+    is_needed
 }
 
 /// Compares some of the copies' content with the volume. Gives whether a copy has to be repaired.
@@ -213,12 +381,13 @@ async fn compare(context: &Context, volume: &VolumeRecord) -> bool {
         context.cluster.events.record(Happening { kind, subject, message, data: vec![] });
     };
     for (node, bytes) in &compared.damaged {
-        context.hosting.copying.note(volume.id, |copies| copies.damaged(*node, cluster.ledger.now_ms()));
+        context.hosting.copying.note(volume.id, |copies| copies.damaged(*node, cluster.ledger.stamp_ms()));
         let (name, node, bytes) = (&volume.name, cluster.node_name(*node), human::bytes(*bytes));
         let words = "it is mended; the disk may be failing";
         tell("volume-copy-damaged", format!("the disk of {node} has changed {bytes} of the copy of {name}: {words}"));
     }
-    if compared.own > 0 {
+    let is_recorded = cluster.ledger.read(|state| state.settings.feature_level >= fabric::model::VOLUME_DAMAGE_LEVEL);
+    if compared.own > 0 && !is_recorded {
         let (name, node, bytes) = (&volume.name, &cluster.name, human::bytes(compared.own));
         let words = "its disk may be failing: compare the data with a snapshot or a backup";
         tell("volume-damaged", format!("{bytes} of {name} on {node} are not as in all of its copies: {words}"));
@@ -226,49 +395,38 @@ async fn compare(context: &Context, volume: &VolumeRecord) -> bool {
     !compared.damaged.is_empty()
 }
 
-/// Tells the ledger which nodes have a complete copy of this epoch, if it has others. Nodes that are `bare` have no
-/// copy any more.
-async fn settle(
-    cluster: &Cluster,
-    id: VolumeId,
-    home: VolumeHome,
-    (complete, bare): (&[NodeId], &[NodeId]),
+/// Updates the ledger's lists of copies after a round.
+async fn settle(context: &Context, plan: &Plan, rounds: &[Round]) -> Result<(), Refusal> {
+    let holdings = |(volume, round): (&VolumeRecord, &Round)| listing::Holdings {
+        wanted: volume.copies_wanted as usize,
+        listed: sets::recorded(context, volume.id).into_iter().filter(|node| !round.bare.contains(node)).collect(),
+        committed: round.copies.iter().copied().collect(),
+    };
+    let holdings: Vec<_> = plan.volumes.iter().zip(rounds).map(holdings).collect();
+    for (index, copies) in listing::steps(&holdings, &plan.chosen) {
+        publish(context, &plan.volumes[index], copies, !rounds[index].copies.is_empty()).await?;
+    }
+    Ok(())
+}
+
+/// Lists these copies in the ledger, unless it has the same list. `was_sent` means that a copy was just updated.
+async fn publish(
+    context: &Context,
+    volume: &VolumeRecord,
+    copies: BTreeSet<NodeId>,
+    was_sent: bool,
 ) -> Result<(), Refusal> {
-    let known = cluster.ledger.read(|state| {
-        let volume = state.volumes.get(&id)?;
-        let copies: BTreeSet<NodeId> = volume.copies.iter().map(|copy| copy.node).collect();
-        Some((copies, volume.copies_wanted as usize))
-    });
-    let Some((told, wanted)) = known else { return Ok(()) };
-    let there: BTreeSet<NodeId> = told.iter().filter(|node| !bare.contains(node)).copied().collect();
-    let copies = good(&there, complete, wanted);
+    let (id, copying) = (volume.id, &context.hosting.copying);
+    let home = context.cluster.ledger.read(|state| state.volumes.get(&id)?.home);
     // Content that was just copied is on this disk, even if this node had reported it lost.
-    let is_back = home.lost && !complete.is_empty();
-    if copies == told && !is_back {
+    let is_back = was_sent && home.is_some_and(|home| home.lost);
+    let is_listed = copying.proposed(id).is_empty() && sets::recorded(context, id) == copies;
+    if home != volume.home || (is_listed && !is_back) {
         return Ok(());
     }
-    let settle = VolumeCommand::Settle { volume: id, epoch: home.epoch, copies: copies.into_iter().collect() };
-    cluster.submit(Command::Volume(Box::new(settle))).await.map(drop)
-}
-
-/// The copies that count: those that are complete now, up to the number wanted. If there are too few, also others of
-/// this epoch that do not keep up.
-fn good(told: &BTreeSet<NodeId>, complete: &[NodeId], wanted: usize) -> BTreeSet<NodeId> {
-    let others = told.iter().filter(|node| !complete.contains(node));
-    complete.iter().chain(others).take(wanted).copied().collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_copy_counts_until_another_one_has_taken_its_place() {
-        let node = |number: u8| NodeId([number; 32]);
-        let told = [node(1), node(2)].into();
-        assert_eq!(good(&told, &[node(2)], 2), told);
-        assert_eq!(good(&told, &[node(2), node(3)], 2), [node(2), node(3)].into());
-        assert_eq!(good(&told, &[node(3), node(1), node(2)], 1), [node(3)].into(), "the one that was chosen");
-        assert!(good(&told, &[], 0).is_empty());
-    }
+    copying.propose(id, &copies);
+    let settle = VolumeCommand::Settle { volume: id, epoch: epoch(volume), copies: copies.into_iter().collect() };
+    context.cluster.submit(Command::Volume(Box::new(settle))).await?;
+    copying.confirm(id);
+    Ok(())
 }

@@ -21,6 +21,8 @@ struct CopyingState {
     problems: BTreeMap<VolumeId, String>,
     /// Volumes that are being sent to another node, with that node.
     carried: BTreeMap<VolumeId, NodeId>,
+    /// Copies that were proposed to the ledger without a known outcome.
+    proposed: BTreeMap<VolumeId, BTreeSet<NodeId>>,
 }
 
 /// Marks a copy as arriving until it is dropped.
@@ -95,6 +97,22 @@ impl Copying {
     /// Drops the notes about a volume that has no copies any more, or another home.
     pub fn forget(&self, volume: VolumeId) {
         self.hold().copies.remove(&volume);
+        self.confirm(volume);
+    }
+
+    /// Records that the ledger may list these copies from now on.
+    pub fn propose(&self, volume: VolumeId, nodes: &BTreeSet<NodeId>) {
+        self.hold().proposed.entry(volume).or_default().extend(nodes);
+    }
+
+    /// Records that the local ledger replica has the latest list of copies.
+    pub fn confirm(&self, volume: VolumeId) {
+        self.hold().proposed.remove(&volume);
+    }
+
+    /// Copies that the ledger may list although the local replica does not show them.
+    pub fn proposed(&self, volume: VolumeId) -> BTreeSet<NodeId> {
+        self.hold().proposed.get(&volume).cloned().unwrap_or_default()
     }
 
     /// Errors in the file systems of this node's volumes, as of the last check.

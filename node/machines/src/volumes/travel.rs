@@ -1,17 +1,19 @@
 //! Takes the volumes of machines along when these move.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::ids::{Digest, NodeId, VolumeId};
-use fabric::model::{MachineRecord, VolumeHome, VolumeRecord};
+use fabric::model::{MachineRecord, VolumeRecord};
 use fabric::rpc::Refusal;
 use smartnode_storage::stream::StreamError;
 use smartnode_storage::transfer::{Outgoing, Prepared, SendError};
 use smartnode_storage::volumes::{Round, VolumeError};
 use tokio::time::Instant;
 
+use super::sets::{self, Member};
 use super::{copier, home_here, moment, used};
 use crate::context::Context;
 
@@ -20,15 +22,18 @@ const TRIES: u32 = 5;
 /// After this many rounds in a row without progress, the machine is stopped, and the rest is sent.
 const VAIN_ROUNDS: u32 = 3;
 
-/// A volume that is being sent to another node.
+/// Volumes of one set that are being sent to another node. They are committed together, because a failover may use the
+/// copies there if this node dies during the move.
 struct Travelling {
     context: Arc<Context>,
-    volume: VolumeId,
-    epoch: u64,
+    members: Vec<Member>,
+    /// How many of the first members move. The others only have their copies updated.
+    moving: usize,
     to: NodeId,
     /// Tries that are left.
     tries: u32,
-    joined: bool,
+    /// The members that have a stream to the destination.
+    joined: BTreeSet<VolumeId>,
     sent_bytes: u64,
 }
 
@@ -37,19 +42,18 @@ struct Travelling {
 pub async fn parts(context: &Arc<Context>, machines: &[MachineRecord], to: NodeId) -> Vec<Box<dyn Outgoing>> {
     let used = machines.iter().flat_map(|record| used(&context.cluster, record));
     let mut volumes: Vec<VolumeRecord> = used.map(|(_, volume)| volume).collect();
-    if volumes.iter().any(|volume| volume.home.is_some_and(|home| home.lost)) {
-        let held = context.hosting.volumes.held().await.unwrap_or_default();
-        // Its content may be back on the disk since it was reported lost.
-        let is_here = |volume: &VolumeRecord, home: VolumeHome| {
-            !home.lost || held.get(&volume.id).is_some_and(|held| held.epoch == home.epoch)
-        };
-        volumes.retain(|volume| volume.home.is_some_and(|home| is_here(volume, home)));
-    }
+    super::damage::retain_sendable(context, &mut volumes, to).await;
     volumes.sort_by_key(|volume| volume.id);
     // A volume that is mounted twice is sent once.
     volumes.dedup_by_key(|volume| volume.id);
-    let one = |volume: &VolumeRecord| Some(part(context, volume.id, home_here(&context.cluster, volume)?.epoch, to));
-    volumes.iter().filter_map(one).collect()
+    let (cluster, mut by_set) = (&context.cluster, BTreeMap::<_, Vec<Member>>::new());
+    for volume in &volumes {
+        let Some(home) = home_here(cluster, volume) else { continue };
+        let set =
+            cluster.ledger.read(|state| sets::on_node(state, volume.id, cluster.me).first().map(|first| first.id));
+        by_set.entry(set).or_default().push(Member { volume: volume.id, epoch: home.epoch, nodes: vec![to] });
+    }
+    by_set.into_values().map(|members| set_part(context, members, to)).collect()
 }
 
 /// The volumes of a machine whose home is this node, with their epochs.
@@ -69,8 +73,20 @@ pub async fn pass_on(context: &Context, volumes: &[(VolumeId, u64)]) {
 
 /// A volume of this node that is sent to another one, with or without a machine.
 pub fn part(context: &Arc<Context>, volume: VolumeId, epoch: u64, to: NodeId) -> Box<dyn Outgoing> {
+    set_part(context, vec![Member { volume, epoch, nodes: vec![to] }], to)
+}
+
+fn set_part(context: &Arc<Context>, members: Vec<Member>, to: NodeId) -> Box<dyn Outgoing> {
     let context = context.clone();
-    Box::new(Travelling { context, volume, epoch, to, tries: TRIES, joined: false, sent_bytes: 0 })
+    Box::new(Travelling {
+        context,
+        moving: members.len(),
+        members,
+        to,
+        tries: TRIES,
+        joined: BTreeSet::new(),
+        sent_bytes: 0,
+    })
 }
 
 fn refused(refusal: Refusal) -> SendError {
@@ -81,39 +97,58 @@ impl Drop for Travelling {
     /// Takes the destination's copy out of the rounds, whether or not the move has succeeded.
     fn drop(&mut self) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        if self.joined {
-            let (context, volume, to) = (self.context.clone(), self.volume, self.to);
+        for volume in std::mem::take(&mut self.joined) {
+            let (context, to) = (self.context.clone(), self.to);
             runtime.spawn(async move { context.hosting.volumes.leave(volume, to).await });
         }
     }
 }
 
 impl Travelling {
+    /// Adds the members of the set that stay here but have a copy on the destination, to keep that at the same instant.
+    async fn add_listed_members(&mut self) {
+        let (cluster, first) = (&self.context.cluster, self.members[0].volume);
+        let set: Vec<VolumeRecord> =
+            cluster.ledger.read(|state| sets::on_node(state, first, cluster.me).into_iter().cloned().collect());
+        for volume in set {
+            let Some(home) = volume.home.filter(|home| home.settled && !home.lost) else { continue };
+            let stays = !self.members.iter().any(|member| member.volume == volume.id);
+            if stays
+                && sets::listed(&self.context, volume.id).contains(&self.to)
+                && self.context.hosting.volumes.ailing(volume.id).await.is_none()
+            {
+                self.members.push(Member { volume: volume.id, epoch: home.epoch, nodes: vec![self.to] });
+            }
+        }
+    }
+
     /// Runs one round with the destination. Gives the bytes that it may lack, and how long writers were paused; none
-    /// when it has the whole volume as of a time in the round.
+    /// when it has all volumes as of a time in the round.
     async fn round(&mut self) -> Result<Option<(u64, Duration)>, SendError> {
         loop {
-            if !self.joined {
-                copier::join(&self.context, self.volume, self.epoch, self.to).await.map_err(refused)?;
-                self.joined = true;
+            for member in &self.members {
+                if !self.joined.contains(&member.volume) {
+                    copier::join(&self.context, member.volume, member.epoch, self.to).await.map_err(refused)?;
+                    self.joined.insert(member.volume);
+                }
             }
-            let stamp = moment(&self.context, self.epoch);
-            let Round { copies, behind, bytes, pause, mut left, .. } =
-                match self.context.hosting.volumes.round(self.volume, stamp).await {
-                    // Another machine has begun to read the volume, or it has grown: all copies join anew.
-                    Err(VolumeError::Outrun) => Round::default(),
-                    round => round.map_err(|error| refused(error.into()))?,
-                };
-            if copies.contains(&self.to) {
-                self.sent_bytes += bytes;
-                return Ok(None);
+            let rounds = match sets::round(&self.context, &self.members, &|| true).await {
+                // Another machine has started to read a volume, or it has grown: all copies join again.
+                Err(VolumeError::Outrun) => vec![Round::default(); self.members.len()],
+                result => result.map_err(|error| refused(error.into()))?.1,
+            };
+            self.sent_bytes += rounds.iter().map(|round| round.bytes).sum::<u64>();
+            for (member, round) in self.members.iter().zip(&rounds) {
+                // The stream has broken, or it was that of an ordinary copy, whose round has just ended.
+                if round.copies.is_empty() && round.behind.is_empty() {
+                    self.joined.remove(&member.volume);
+                }
             }
-            if let Some(lacks) = behind.get(&self.to) {
-                return Ok(Some((*lacks, pause)));
+            if self.joined.len() == self.members.len() {
+                let behind = rounds.iter().flat_map(|round| round.behind.values().copied());
+                return Ok(behind.reduce(u64::saturating_add).map(|bytes| (bytes, sets::pause(&rounds))));
             }
-            // The stream has broken, or it was that of an ordinary copy, whose round has just ended.
-            self.joined = false;
-            let why = left.remove(&self.to);
+            let why = rounds.iter().find_map(|round| round.left.get(&self.to).cloned());
             if let Some(why) = why.clone().filter(|why| why.code == "disk-full") {
                 return Err(refused(why));
             }
@@ -144,6 +179,7 @@ impl Travelling {
 #[async_trait]
 impl Outgoing for Travelling {
     async fn sync(&mut self) -> Result<Duration, SendError> {
+        self.add_listed_members().await;
         self.approach().await?;
         self.approach().await
     }
@@ -153,11 +189,17 @@ impl Outgoing for Travelling {
     }
 
     async fn unsent(&mut self) -> Result<u64, SendError> {
-        self.context.hosting.volumes.unsent(self.volume).await.map_err(|error| refused(error.into()))
+        let mut bytes = 0;
+        for member in &self.members {
+            bytes += self.context.hosting.volumes.unsent(member.volume).await.map_err(|error| refused(error.into()))?;
+        }
+        Ok(bytes)
     }
 
     async fn finish(self: Box<Self>) -> Result<Prepared, SendError> {
-        self.context.hosting.volumes.rest(self.volume).await;
+        for member in &self.members[..self.moving] {
+            self.context.hosting.volumes.rest(member.volume).await;
+        }
         self.finish_paused().await
     }
 

@@ -1,0 +1,146 @@
+//! Volume sets: the volumes of a placement group, which are copied at one instant.
+//!
+//! All copies of a set that the ledger lists on one node are of the same instant, so a failover can use any node that has
+//! them all. Two rules ensure that: a node commits a checkpoint only if every member listed on it takes part, and a copy
+//! is listed only after such a commit.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::ids::{MachineId, NodeId, VolumeId};
+use fabric::model::VolumeRecord;
+use fabric::rpc::Refusal;
+use raft_store::state::State;
+use smartnode_storage::images::Pipe;
+use smartnode_storage::volumes::{Round, SET_VOLUMES_MAX, SetMember, SetRound, Stamp, VolumeError};
+
+use super::copier::CALM;
+use super::moment;
+use crate::context::Context;
+
+/// From this feature level on, all nodes support the two-phase commit.
+const ATOMIC_LEVEL: u32 = 5;
+
+/// The volumes of the placement group that uses a volume, including that one, ordered by id. Host folders, NFS exports
+/// and read-only volumes that several groups share belong to no group.
+pub fn of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a VolumeRecord> {
+    let group = state.users_of(volume).first().map(|user| state.group(user)).unwrap_or_default();
+    let machines: BTreeSet<MachineId> = group.iter().map(|machine| machine.id).collect();
+    let mounts = group.into_iter().flat_map(|machine| state.mounts_of(machine));
+    let mut members: BTreeMap<VolumeId, &VolumeRecord> = mounts.map(|(_, member)| (member.id, member)).collect();
+    members.retain(|_, member| {
+        member.options.outside.is_none() && state.users_of(member).iter().all(|user| machines.contains(&user.id))
+    });
+    if members.contains_key(&volume.id) { members.into_values().collect() } else { vec![volume] }
+}
+
+/// The members of a volume's set whose primary is `node`; empty if the volume is not among them. A group with more than
+/// [`SET_VOLUMES_MAX`] volumes has several sets.
+pub(super) fn on_node(state: &State, id: VolumeId, node: NodeId) -> Vec<&VolumeRecord> {
+    let mut members = state.volumes.get(&id).map(|volume| of(state, volume)).unwrap_or_default();
+    members.retain(|member| !member.deleted && member.home.is_some_and(|home| home.node == node));
+    let set = members.chunks(SET_VOLUMES_MAX).find(|set| set.iter().any(|member| member.id == id));
+    set.unwrap_or_default().to_vec()
+}
+
+/// The nodes on which the local ledger replica lists a copy of a volume.
+pub(super) fn recorded(context: &Context, id: VolumeId) -> BTreeSet<NodeId> {
+    context.cluster.ledger.read(|state| {
+        state.volumes.get(&id).into_iter().flat_map(|volume| &volume.copies).map(|copy| copy.node).collect()
+    })
+}
+
+/// The nodes on which the ledger lists a copy of a volume, or may be about to.
+pub(super) fn listed(context: &Context, id: VolumeId) -> BTreeSet<NodeId> {
+    &context.hosting.copying.proposed(id) | &recorded(context, id)
+}
+
+/// A volume and the copies that a round updates.
+#[derive(Debug, Clone)]
+pub(super) struct Member {
+    pub volume: VolumeId,
+    pub epoch: u64,
+    pub nodes: Vec<NodeId>,
+}
+
+/// Stamps the members with the same time.
+fn stamped(context: &Context, members: &[Member], required: &dyn Fn(VolumeId) -> Vec<NodeId>) -> (u64, Vec<SetMember>) {
+    let now = moment(context, 0);
+    let stamp = |member: &Member| SetMember {
+        volume: member.volume,
+        stamp: Stamp { epoch: member.epoch, ..now },
+        copies: member.nodes.clone(),
+        required: required(member.volume),
+    };
+    (now.at_ms, members.iter().map(stamp).collect())
+}
+
+/// Runs one round with copies on other nodes. Returns the time of its checkpoint, and a result for each member.
+pub(super) async fn round(
+    context: &Context,
+    members: &[Member],
+    is_current: &(dyn Fn() -> bool + Sync),
+) -> Result<(u64, Vec<Round>), VolumeError> {
+    let (at_ms, members) = stamped(context, members, &|volume| listed(context, volume).into_iter().collect());
+    let is_newly_listed = |member: &SetMember| {
+        listed(context, member.volume)
+            .iter()
+            .any(|node| member.copies.contains(node) && !member.required.contains(node))
+    };
+    let is_current = || is_current() && !members.iter().any(is_newly_listed);
+    let atomic = context.cluster.ledger.read(|state| state.settings.feature_level >= ATOMIC_LEVEL);
+    let set = SetRound { members: members.clone(), atomic, is_current: &is_current };
+    Ok((at_ms, context.hosting.volumes.round_set(&set).await?))
+}
+
+/// Sends volumes, each given with its epoch, to receivers on this node, all as of one instant. Returns that instant in
+/// Unix milliseconds. `copy` identifies the receivers.
+///
+/// # Errors
+/// When a volume cannot be read, a receiver fails, or the result is no longer `wanted`. Some receivers may have committed
+/// by then.
+pub async fn give(
+    context: &Context,
+    sources: Vec<((VolumeId, u64), Pipe)>,
+    copy: NodeId,
+    wanted: &(dyn Fn() -> bool + Sync),
+) -> Result<u64, Refusal> {
+    let mut members = Vec::new();
+    let sending = async {
+        for ((volume, epoch), receiver) in sources {
+            context.hosting.volumes.join(volume, copy, receiver).await?;
+            members.push(Member { volume, epoch, nodes: vec![copy] });
+        }
+        send_locally(context, &members, copy, wanted).await
+    };
+    let sent = sending.await;
+    for member in &members {
+        context.hosting.volumes.leave(member.volume, copy).await;
+    }
+    sent
+}
+
+async fn send_locally(
+    context: &Context,
+    members: &[Member],
+    copy: NodeId,
+    wanted: &(dyn Fn() -> bool + Sync),
+) -> Result<u64, Refusal> {
+    while wanted() {
+        let (at_ms, members) = stamped(context, members, &|_| vec![copy]);
+        let set = SetRound { members, atomic: false, is_current: &|| true };
+        let rounds = context.hosting.volumes.round_set(&set).await?;
+        if rounds.iter().all(|round| round.copies.contains(&copy)) {
+            return Ok(at_ms);
+        }
+        if !rounds.iter().all(|round| round.behind.contains_key(&copy)) {
+            return Err(Refusal::new("volume", "the copy was interrupted"));
+        }
+        tokio::time::sleep(pause(&rounds) * CALM).await;
+    }
+    Err(Refusal::new("cancelled", "the copy was cancelled"))
+}
+
+/// How long a round has paused the writers of its set.
+pub(super) fn pause(rounds: &[Round]) -> std::time::Duration {
+    rounds.iter().map(|round| round.pause).max().unwrap_or_default()
+}
