@@ -12,19 +12,21 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{Beginning, VolumeRecord};
-use fabric::rpc::Refusal;
 use raft_store::state::State;
 use smartnode_storage::images::Pipe;
-use smartnode_storage::stream::{IDLE_MAX, finish, flush, read_record, write_record};
+use smartnode_storage::stream::{IDLE_MAX, finish, read_record};
 use smartnode_storage::transfer::AskRoom;
 use smartnode_storage::volumes::{
-    About, Aside, Attached, CommitV1, Compared, HaveV1, Held, Kept, Round, Stamp, TakenV1, VolumeError, Volumes,
+    About, Aside, Attached, Compared, HaveV1, Held, Kept, Round, SetRound, Stamp, VolumeError, Volumes,
 };
-use tokio::time::sleep;
 
-use crate::invariants::last_copies;
 use crate::invariants::volumes::Contents;
+use crate::kernel::FakeRuntime;
 use crate::trace::Recorder;
+
+mod database;
+mod integrity;
+mod sets;
 
 /// Time that a host takes for a round.
 const ROUND: Duration = Duration::from_millis(20);
@@ -41,6 +43,8 @@ const ROUND_BYTES: u64 = 4096;
 enum Damage {
     CutOff,
     Changed,
+    /// Changed blocks that the node has found.
+    Detected,
 }
 
 /// One volume as stored on one host.
@@ -71,6 +75,9 @@ struct AllVolumes {
     disks: BTreeMap<NodeId, BTreeMap<VolumeId, StoredVolume>>,
     kept: BTreeMap<NodeId, BTreeMap<VolumeId, AsideVolume>>,
     contents: Contents,
+    observer: database::Observer,
+    /// Nonces of checkpoints for snapshots and restores, whose epoch belongs to another volume.
+    local_checkpoints: BTreeSet<u64>,
     /// The newest content that a machine attached, by volume.
     newest: BTreeMap<VolumeId, u64>,
     /// Number of empty contents created so far.
@@ -125,7 +132,7 @@ impl Vaults {
     /// content of a volume is spared, since nothing could repair it.
     pub fn rot(&self, node: NodeId) {
         let mut all = self.hold();
-        let here = all.disks.get(&node).into_iter().flatten();
+        let here = all.disks.get(&node).into_iter().flatten().filter(|(volume, _)| !all.observer.covers(**volume));
         // At its home a volume keeps the stamp of an earlier epoch until a machine attaches it.
         let is_copy = |lying: &StoredVolume| lying.stamp.is_some_and(|stamp| stamp.epoch == lying.epoch);
         let copies = here.filter(|(volume, lying)| is_copy(lying) && all.is_good_elsewhere(**volume, node));
@@ -144,7 +151,7 @@ impl Vaults {
         let here: Vec<VolumeId> = all.disks.get(&node).into_iter().flatten().map(|(volume, _)| *volume).collect();
         let nodes: Vec<NodeId> = all.disks.keys().copied().collect();
         for volume in here {
-            if !all.is_good_elsewhere(volume, node) {
+            if !all.is_good_elsewhere(volume, node) && !all.observer.covers(volume) {
                 nodes.iter().for_each(|other| all.damage(*other, volume, None));
             }
         }
@@ -184,13 +191,18 @@ pub struct FakeVolumes {
     vaults: Vaults,
     me: NodeId,
     recorder: Recorder,
+    machines: Arc<FakeRuntime>,
+    /// Cloned for each database volume that is attached for a starting machine.
+    attached: Arc<()>,
     copies: tokio::sync::Mutex<BTreeMap<(VolumeId, NodeId), Pipe>>,
+    receivers: tokio::sync::Mutex<BTreeMap<VolumeId, sets::Receiver>>,
 }
 
 impl FakeVolumes {
     /// The volumes of this node.
-    pub fn new(vaults: Vaults, me: NodeId, recorder: Recorder) -> Self {
-        FakeVolumes { vaults, me, recorder, copies: tokio::sync::Mutex::default() }
+    pub fn new(vaults: Vaults, me: NodeId, recorder: Recorder, machines: Arc<FakeRuntime>) -> Self {
+        let (attached, copies, receivers) = Default::default();
+        FakeVolumes { vaults, me, recorder, machines, attached, copies, receivers }
     }
 
     /// The usable state of a volume here: a truncated one counts as absent.
@@ -203,14 +215,6 @@ impl FakeVolumes {
     fn lay(&self, volume: VolumeId, lying: StoredVolume) {
         self.vaults.hold().disks.entry(self.me).or_default().insert(volume, lying);
     }
-}
-
-/// Brings a copy to the state of this commit.
-async fn commit(pipe: &mut Pipe, commit: CommitV1) -> Result<(), VolumeError> {
-    write_record(&mut pipe.writer, &commit).await?;
-    flush(&mut pipe.writer).await?;
-    let _taken: TakenV1 = read_record(&mut pipe.reader, IDLE_MAX).await?;
-    Ok(())
 }
 
 #[async_trait]
@@ -248,9 +252,15 @@ impl Volumes for FakeVolumes {
     }
 
     async fn attach(&self, volume: VolumeId, _: bool) -> Result<Attached, VolumeError> {
+        self.check_intact(volume)?;
         let lying = self.lying(volume);
         let found = self.vaults.hold().contents.given(volume, lying.made());
         found.into_iter().for_each(|found| self.recorder.violation(&found));
+        if self.vaults.hold().observer.covers(volume) {
+            self.lay(volume, StoredVolume { stamp: None, ..lying });
+            let held = Box::new(self.attached.clone());
+            return Ok(Attached { device: PathBuf::from("/dev/simulated"), mended: None, held });
+        }
         let content = lying.content + 1;
         self.vaults.hold().newest.entry(volume).and_modify(|newest| *newest = content.max(*newest)).or_insert(content);
         self.lay(volume, StoredVolume { stamp: None, content, ..lying });
@@ -263,30 +273,8 @@ impl Volumes for FakeVolumes {
         Ok(())
     }
 
-    async fn round(&self, volume: VolumeId, stamp: Stamp) -> Result<Round, VolumeError> {
-        sleep(ROUND).await;
-        let lying = self.lying(volume);
-        if lying.epoch != stamp.epoch {
-            return Err(VolumeError::NotHere { epoch: stamp.epoch, here: lying.epoch });
-        }
-        self.vaults.hold().contents.relied(volume, lying.made());
-        let mut taking = Vec::new();
-        {
-            let mut copies = self.copies.lock().await;
-            let joined: Vec<_> = copies.keys().filter(|(of, _)| *of == volume).copied().collect();
-            taking.extend(joined.into_iter().filter_map(|key| Some((key, copies.remove(&key)?))));
-        }
-        let mut round = Round::default();
-        for (key, mut pipe) in taking {
-            match commit(&mut pipe, CommitV1 { stamp, size_bytes: lying.content }).await {
-                Ok(()) => {
-                    round.copies.push(key.1);
-                    self.copies.lock().await.insert(key, pipe);
-                }
-                Err(error) => drop(round.left.insert(key.1, error.into())),
-            }
-        }
-        Ok(round)
+    async fn round_set(&self, set: &SetRound<'_>) -> Result<Vec<Round>, VolumeError> {
+        self.send_set(set).await
     }
 
     async fn compare(&self, volume: VolumeId) -> Result<Compared, VolumeError> {
@@ -303,6 +291,14 @@ impl Volumes for FakeVolumes {
         Ok(compared)
     }
 
+    async fn verify(&self, volume: VolumeId, _: u64) -> Result<(), VolumeError> {
+        self.verify_copy(volume)
+    }
+
+    async fn damage(&self, volume: VolumeId) -> Option<smartnode_storage::volumes::Damage> {
+        self.known_damage(volume)
+    }
+
     async fn leave(&self, volume: VolumeId, node: NodeId) {
         let left = self.copies.lock().await.remove(&(volume, node));
         if let Some(mut pipe) = left {
@@ -310,32 +306,9 @@ impl Volumes for FakeVolumes {
         }
     }
 
-    async fn receive(&self, volume: VolumeId, mut home: Pipe, room: AskRoom<'_>) -> Result<(), VolumeError> {
-        write_record(&mut home.writer, &HaveV1 { stamp: self.lying(volume).stamp }).await?;
-        flush(&mut home.writer).await?;
-        loop {
-            let commit: CommitV1 = read_record(&mut home.reader, REST_MAX).await?;
-            sleep(ROUND).await;
-            if self.lying(volume).epoch > commit.stamp.epoch {
-                return Err(VolumeError::Outrun);
-            }
-            if room(ROUND_BYTES).is_some_and(|room| room < ROUND_BYTES) {
-                self.vaults.hold().reach("copies-without-room");
-                write_record(&mut home.writer, &Refusal::from(&VolumeError::NoRoom)).await?;
-                finish(&mut home.writer).await?;
-                return Err(VolumeError::NoRoom);
-            }
-            let mine = self.lying(volume);
-            if mine.epoch > 0 && mine.stamp.is_none() && mine.epoch < commit.stamp.epoch {
-                let others = self.vaults.hold().elsewhere(volume, self.me);
-                let lost = last_copies::written_over(volume, (mine.content, GIVEN_BITS), others);
-                lost.into_iter().for_each(|found| self.recorder.violation(&found));
-            }
-            let (epoch, stamp) = (commit.stamp.epoch, Some(commit.stamp));
-            self.lay(volume, StoredVolume { epoch, stamp, content: commit.size_bytes, damage: None });
-            write_record(&mut home.writer, &TakenV1 { stamp: commit.stamp }).await?;
-            flush(&mut home.writer).await?;
-        }
+    async fn receive(&self, volume: VolumeId, home: Pipe, room: AskRoom<'_>) -> Result<(), VolumeError> {
+        self.check_unmounted(volume)?;
+        self.receive_member(volume, home, room).await
     }
 
     async fn own(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
@@ -365,6 +338,7 @@ impl Volumes for FakeVolumes {
         if copied && (lying.epoch == 0 || lying.stamp.is_some()) {
             return Ok(false);
         }
+        self.check_unmounted(volume)?;
         let mut all = self.vaults.hold();
         all.disks.entry(self.me).or_default().remove(&volume);
         if lying.epoch > 0 {
@@ -388,6 +362,7 @@ impl Volumes for FakeVolumes {
     }
 
     async fn remove(&self, volume: VolumeId) -> Result<(), VolumeError> {
+        self.check_unmounted(volume)?;
         if let Some(disk) = self.vaults.hold().disks.get_mut(&self.me) {
             disk.remove(&volume);
         }

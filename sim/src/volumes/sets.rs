@@ -1,0 +1,158 @@
+//! Copies volume sets between simulated hosts. Which members a node commits, and by which messages, is decided by the
+//! daemon's own code. The size field of a commit carries the content.
+
+use fabric::ids::VolumeId;
+use fabric::rpc::Refusal;
+use smartnode_storage::images::Pipe;
+use smartnode_storage::stream::{decode, finish, flush, read_frame, read_record, write_record};
+use smartnode_storage::transfer::AskRoom;
+use smartnode_storage::volumes::{
+    CommitV1, DecideV1, HaveV1, PendingCommit, PrepareV1, Round, SetRound, Stamp, TakenV1, VolumeError, commit_set,
+    member_failed,
+};
+use tokio::time::sleep;
+
+use super::{FakeVolumes, GIVEN_BITS, REST_MAX, ROUND, ROUND_BYTES, StoredVolume};
+use crate::invariants::last_copies;
+
+async fn acknowledge(primary: &mut Pipe, stamp: Stamp) -> Result<(), VolumeError> {
+    write_record(&mut primary.writer, &TakenV1 { stamp }).await?;
+    Ok(flush(&mut primary.writer).await?)
+}
+
+impl FakeVolumes {
+    /// Reads all members at one instant.
+    fn checkpoint(&self, set: &SetRound<'_>) -> Result<Vec<CommitV1>, VolumeError> {
+        let mut commits = Vec::new();
+        for member in &set.members {
+            self.check_intact(member.volume)?;
+            if member.copies.iter().any(|copy| copy.0.ends_with(&[0; 16])) {
+                self.vaults.hold().local_checkpoints.insert(member.stamp.nonce);
+            }
+            let stored = self.lying(member.volume);
+            if stored.epoch != member.stamp.epoch {
+                return Err(VolumeError::NotHere { epoch: member.stamp.epoch, here: stored.epoch });
+            }
+            self.vaults.hold().contents.relied(member.volume, stored.made());
+            commits.push(CommitV1 { stamp: member.stamp, size_bytes: stored.content });
+        }
+        if (set.is_current)() { Ok(commits) } else { Err(VolumeError::Outrun) }
+    }
+
+    pub(super) async fn send_set(&self, set: &SetRound<'_>) -> Result<Vec<Round>, VolumeError> {
+        sleep(ROUND).await;
+        let commits = self.checkpoint(set)?;
+        let mut rounds = vec![Round::default(); commits.len()];
+        // Take all streams now: one that joins later must not receive this older checkpoint.
+        let mut streams = Vec::new();
+        for node in set.nodes() {
+            let (mut copies, mut pipes) = (self.copies.lock().await, Vec::new());
+            for (index, member) in set.members.iter().enumerate().filter(|(_, member)| member.copies.contains(&node)) {
+                pipes.extend(copies.remove(&(member.volume, node)).map(|pipe| (index, pipe)));
+            }
+            streams.push((node, pipes));
+        }
+        for (node, mut pipes) in streams {
+            let committable = set.committable(node, &|index| pipes.iter().any(|(joined, _)| *joined == index));
+            let mut pending = Vec::new();
+            for (index, pipe) in &mut pipes {
+                pending.push(PendingCommit { volume: set.members[*index].volume, commit: commits[*index], pipe });
+            }
+            let result = match committable.is_empty() {
+                true => Err(member_failed()),
+                false => commit_set(&mut pending, set.atomic).await.map_err(Refusal::from),
+            };
+            for (index, pipe) in pipes {
+                if let Err(reason) = &result {
+                    rounds[index].left.insert(node, reason.clone());
+                } else {
+                    rounds[index].copies.push(node);
+                    self.copies.lock().await.insert((set.members[index].volume, node), pipe);
+                }
+            }
+        }
+        Ok(rounds)
+    }
+
+    pub(super) async fn receive_member(
+        &self,
+        volume: VolumeId,
+        mut primary: Pipe,
+        room: AskRoom<'_>,
+    ) -> Result<(), VolumeError> {
+        let turn = self.receivers.lock().await.entry(volume).or_default().open();
+        write_record(&mut primary.writer, &HaveV1 { stamp: self.lying(volume).stamp }).await?;
+        flush(&mut primary.writer).await?;
+        while let Some(frame) = read_frame(&mut primary.reader, REST_MAX).await? {
+            let prepare = decode::<PrepareV1>(&frame).ok();
+            let commit = prepare.map_or_else(|| decode::<CommitV1>(&frame), |prepare| Ok(prepare.commit))?;
+            sleep(ROUND).await;
+            let is_outdated = !self.is_local(commit) && self.lying(volume).epoch > commit.stamp.epoch;
+            if is_outdated || self.receivers.lock().await[&volume].turn != turn {
+                return Err(VolumeError::Outrun);
+            }
+            if room(ROUND_BYTES).is_some_and(|room| room < ROUND_BYTES) {
+                self.vaults.hold().reach("copies-without-room");
+                write_record(&mut primary.writer, &Refusal::from(&VolumeError::NoRoom)).await?;
+                finish(&mut primary.writer).await?;
+                return Err(VolumeError::NoRoom);
+            }
+            if prepare.is_some() {
+                self.receivers.lock().await.entry(volume).or_default().prepared = Some(commit);
+                acknowledge(&mut primary, commit.stamp).await?;
+                self.decide(&read_record(&mut primary.reader, REST_MAX).await?).await;
+                if self.lying(volume).stamp != Some(commit.stamp) {
+                    return Err(VolumeError::Outrun);
+                }
+            } else {
+                self.apply(volume, commit);
+            }
+            acknowledge(&mut primary, commit.stamp).await?;
+        }
+        Ok(())
+    }
+
+    /// Applies all members if they are still prepared, and no failover has started to use one of them.
+    async fn decide(&self, decision: &DecideV1) {
+        let (mut receivers, mut commits) = (self.receivers.lock().await, Vec::new());
+        for member in &decision.members {
+            let prepared = &mut receivers.entry(member.volume).or_default().prepared;
+            let Some(commit) = prepared.take_if(|commit| commit.stamp == member.stamp) else { return };
+            if self.lying(member.volume).epoch > commit.stamp.epoch {
+                return;
+            }
+            commits.push((member.volume, commit));
+        }
+        commits.into_iter().for_each(|(volume, commit)| self.apply(volume, commit));
+    }
+
+    fn is_local(&self, commit: CommitV1) -> bool {
+        self.vaults.hold().local_checkpoints.contains(&commit.stamp.nonce)
+    }
+
+    fn apply(&self, volume: VolumeId, commit: CommitV1) {
+        let mine = self.lying(volume);
+        if mine.epoch > 0 && mine.stamp.is_none() && mine.epoch < commit.stamp.epoch && !self.is_local(commit) {
+            let others = self.vaults.hold().elsewhere(volume, self.me);
+            let lost = last_copies::written_over(volume, (mine.content, GIVEN_BITS), others);
+            lost.into_iter().for_each(|found| self.recorder.violation(&found));
+        }
+        let (epoch, stamp) = (commit.stamp.epoch, Some(commit.stamp));
+        self.lay(volume, StoredVolume { epoch, stamp, content: commit.size_bytes, damage: None });
+    }
+}
+
+/// The receiving side of one volume, in the daemon's memory.
+#[derive(Debug, Default)]
+pub(super) struct Receiver {
+    /// The number of the latest stream, which supersedes all earlier ones.
+    turn: u64,
+    prepared: Option<CommitV1>,
+}
+
+impl Receiver {
+    fn open(&mut self) -> u64 {
+        *self = Receiver { turn: self.turn + 1, prepared: None };
+        self.turn
+    }
+}
