@@ -7,6 +7,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 
+use fabric::disk_image::check_complete;
 use fabric::human;
 use fabric::model::DISK_FILE;
 
@@ -27,6 +28,14 @@ const HEAD_BYTES: usize = 34 * 512;
 /// Makes the files that are missing, and lets disks grow with their volumes. Returns the sizes of all.
 pub fn prepare(plan: &Plan) -> io::Result<Vec<u64>> {
     let first = Path::new(VOLUMES).join("0");
+    for (number, name) in &plan.folders {
+        if !Path::new(VOLUMES).join(number.to_string()).join(DISK).exists() {
+            return Err(io::Error::other(format!(
+                "volume {name} is a folder, which a virtual machine cannot mount; to store a disk there, run in that \
+                 folder: truncate -s SIZE {DISK}"
+            )));
+        }
+    }
     if plan.hardware.uefi && !first.join(VARIABLES).exists() {
         make(&first, VARIABLES, |to| fs::copy(UEFI[1], to).map(drop))?;
     }
@@ -34,6 +43,10 @@ pub fn prepare(plan: &Plan) -> io::Result<Vec<u64>> {
         make(&first, DISK, |to| convert(plan, to))?;
     }
     for (number, _) in plan.hardware.disks.iter().enumerate().filter(|(_, disk)| !disk.read_only) {
+        // The free space of a folder belongs to its host, so the operator chooses the size.
+        if plan.folders.iter().any(|(folder, _)| *folder == number) {
+            continue;
+        }
         let volume = Path::new(VOLUMES).join(number.to_string());
         let disk = File::options().write(true).create(true).truncate(false).open(volume.join(DISK))?;
         let found = disk.metadata()?;
@@ -82,6 +95,12 @@ fn convert(plan: &Plan, to: &Path) -> io::Result<()> {
         return Err(io::Error::other(format!(
             "its image is a disk of {bytes}, and its volume has room for {room}: smartnode volume grow"
         )));
+    }
+    // Earlier versions imported images without this check. Raw ones are exempt, since some are unpadded on purpose.
+    if format != "raw" {
+        let image = File::open(format!("/{DISK_FILE}"))?;
+        check_complete(format, image.metadata()?.len(), &mut |offset, buffer| image.read_exact_at(buffer, offset))
+            .map_err(io::Error::other)?;
     }
     eprintln!("smartnode: making its disk of its image");
     let mut command = Command::new(CONVERTER);

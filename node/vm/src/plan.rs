@@ -33,6 +33,9 @@ pub struct Plan {
     pub image: (String, u64),
     /// What the guest sees.
     pub hardware: Hardware,
+    /// The disks whose volumes are host folders or NFS exports: each disk's number and the volume's name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub folders: Vec<(usize, String)>,
     /// The guest does not boot, but comes from another node.
     pub arrival: Option<Arrival>,
 }
@@ -123,6 +126,7 @@ pub(crate) fn sample() -> Plan {
             disks: vec![Disk { serial: "disk".into(), read_only: false }],
             cards: vec![Card { mac: [2, 0, 0, 0, 0, 5], mtu: 1400, addresses }],
         },
+        folders: Vec::new(),
         arrival: None,
     }
 }

@@ -80,7 +80,12 @@ pub async fn import(
 
 fn read(store: &Store, from: Feed, ask: &Import) -> Result<(Digest, Image), TakeError> {
     let (outside, inside) = (Budget::default(), Budget::default());
-    let (mut rest, _) = unpack(from, &outside)?;
+    let (mut rest, _) = unpack(from, &outside).map_err(|error| match error.kind() {
+        io::ErrorKind::Unsupported => {
+            TakeError::Unsupported { problem: error.to_string(), hint: "decompress the file first" }
+        }
+        _ => error.into(),
+    })?;
     let mut head = vec![0; disk::HEAD_BYTES];
     let length = fill(&mut rest, &mut head)?;
     head.truncate(length);
@@ -93,8 +98,9 @@ fn read(store: &Store, from: Feed, ask: &Import) -> Result<(Digest, Image), Take
         io::copy(&mut whole, &mut io::sink())?;
         return Ok(image);
     }
-    if head.get(..BLOCK_BYTES).is_some_and(|first| !is_archive(first)) {
-        return Err(TakeError::Disk("it is damaged, or neither an archive of images nor a disk that boots".to_owned()));
+    // A block of zeros is a valid empty archive, but also the start of most file systems.
+    if !head.get(..BLOCK_BYTES).is_some_and(|first| is_archive(first) && first != [0; BLOCK_BYTES]) {
+        return Err(disk::unsupported(&head));
     }
     let (mut archive, mut session) = (Archive::default(), store.session());
     let mut members = Members::new(&mut whole);

@@ -1,8 +1,9 @@
 //! Imports the disk of a virtual machine: an image with one file, and labels that describe it. The format is told by the
 //! content. The file is kept as it is: QEMU converts it inside the machine, where it can reach nothing else.
 
-use std::io::{Cursor, Read};
+use std::io::{self, Cursor, Read};
 
+use fabric::disk_image::check_complete;
 use fabric::human;
 use fabric::ids::Digest;
 use fabric::limits::CHUNK_BYTES;
@@ -10,7 +11,7 @@ use fabric::model::{DISK_BYTES_LABEL, DISK_FILE, DISK_FORMAT_LABEL};
 use serde_json::json;
 
 use super::members::{Kind, Members};
-use super::packed::fill;
+use super::packed::{fill, is_packed};
 use super::take::TakeError;
 use crate::images::config::with_layers;
 use crate::images::image::Image;
@@ -72,6 +73,35 @@ pub fn format(head: &[u8]) -> Result<Option<Format>, TakeError> {
     }
 }
 
+/// Describes a file that is neither an archive nor a bootable disk.
+pub(super) fn unsupported(head: &[u8]) -> TakeError {
+    const DATA: &str = "import a whole disk with a partition table; copy data into a machine with smartnode machine cp";
+    let has = |offset: usize, magic: &[u8]| head.get(offset..).is_some_and(|rest| rest.starts_with(magic));
+    let (kind, hint) = match () {
+        () if head.is_empty() => ("empty", "download or export the image again"),
+        () if has(0, b"PK\x03\x04") || has(0, b"7z\xbc\xaf") => ("a zip or 7z archive", "extract the image first"),
+        () if has(0, b"XFSB") => ("an XFS file system, not a bootable disk", DATA),
+        () if has(1_080, b"\x53\xef") => ("an ext2, ext3 or ext4 file system, not a bootable disk", DATA),
+        () if head.starts_with(&[0; 512]) => ("raw data without a boot sector", DATA),
+        () => (
+            "neither an image archive nor a disk that boots",
+            "use an OCI or docker save archive, or a qcow2, raw, VMDK, VHDX, VHD, VDI, OVA or ISO file",
+        ),
+    };
+    TakeError::Unsupported { problem: format!("the file is {kind}"), hint }
+}
+
+/// Whether a file with this beginning and length is known to exceed the limit for disks. Archives have other limits.
+pub fn is_too_large(head: &[u8], length: u64) -> bool {
+    let is_tar = head.get(257..262) == Some(b"ustar");
+    length > CONTENT_BYTES_MAX && !is_tar && !is_packed(head)
+}
+
+/// The problem of a disk file that exceeds the limit.
+pub const TOO_LARGE: &str = "the disk image is larger than the limit of 64 GiB";
+/// The hint for [`TOO_LARGE`].
+pub const TOO_LARGE_HINT: &str = "leave out unused space: qemu-img convert -c -O qcow2 FILE disk.qcow2";
+
 /// Whether this begins an OVA: a tar archive whose first file describes a virtual machine.
 pub fn is_appliance(head: &[u8]) -> bool {
     let first = Members::new(head).advance().ok().flatten();
@@ -119,13 +149,36 @@ fn content(session: &mut Session, mut from: impl Read) -> Result<(u64, Vec<Diges
         }
         size += length as u64;
         if size > CONTENT_BYTES_MAX {
-            return refuse(format!("its file has more than {}", human::bytes(CONTENT_BYTES_MAX)));
+            return Err(TakeError::Unsupported { problem: TOO_LARGE.to_owned(), hint: TOO_LARGE_HINT });
         }
         blocks.push(session.put(&chunk[..length])?);
     }
 }
 
-fn keep(session: Session, format: Format, (size, blocks): (u64, Vec<Digest>)) -> Result<(Digest, Image), TakeError> {
+/// Random access to a file that is stored as chunks. Caches the last chunk.
+fn chunk_reader(store: &Store, chunks: &[Digest]) -> impl FnMut(u64, &mut [u8]) -> io::Result<()> {
+    let (mut cached, mut chunk) = (None, Vec::new());
+    move |offset, buffer| {
+        let mut done = 0;
+        while done < buffer.len() {
+            let position = offset as usize + done;
+            let digest = chunks[position / CHUNK_BYTES];
+            if cached != Some(digest) {
+                (cached, chunk) = (Some(digest), store.chunk(&digest).map_err(io::Error::other)?);
+            }
+            done += (&chunk[position % CHUNK_BYTES..]).read(&mut buffer[done..])?;
+        }
+        Ok(())
+    }
+}
+
+fn keep(
+    mut session: Session,
+    format: Format,
+    (size, blocks): (u64, Vec<Digest>),
+) -> Result<(Digest, Image), TakeError> {
+    session.commit()?;
+    check_complete(format.0, size, &mut chunk_reader(session.store(), &blocks))?;
     let entry = |path: &str, kind, mode| LayerEntryV1 {
         path: path.into(),
         kind,

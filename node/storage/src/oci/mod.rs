@@ -18,6 +18,7 @@ pub mod pax;
 pub mod sparse;
 pub mod sum;
 pub mod take;
+mod xz;
 
 #[cfg(test)]
 pub mod fixtures;

@@ -9,6 +9,7 @@ use fabric::human;
 use flate2::read::MultiGzDecoder;
 
 use super::limits::*;
+use super::xz::XzReader;
 
 /// Counts what is unpacked for one image; its layers share the bounds.
 #[derive(Debug, Default)]
@@ -84,6 +85,7 @@ enum Packing {
     None,
     Gzip,
     Zstd,
+    Xz,
     Other(&'static str),
 }
 
@@ -92,7 +94,7 @@ fn packing(head: &[u8]) -> Packing {
         [0x1f, 0x8b, ..] => Packing::Gzip,
         // The second pattern is a skippable frame, which some tools put first.
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Packing::Zstd,
-        [0xfd, b'7', b'z', b'X', b'Z', ..] => Packing::Other("xz"),
+        [0xfd, b'7', b'z', b'X', b'Z', ..] => Packing::Xz,
         [b'B', b'Z', b'h', b'1'..=b'9', ..] => Packing::Other("bzip2"),
         _ => Packing::None,
     }
@@ -121,7 +123,7 @@ pub fn fill(from: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
 }
 
 /// Decompresses a stream. Returns the unpacked stream, and whether it was compressed: with gzip, including files of several
-/// members, or with zstd.
+/// members, zstd or xz.
 ///
 /// # Errors
 /// When it cannot be read or has another compression.
@@ -135,8 +137,10 @@ pub fn unpack<'a>(mut from: impl Read + 'a, budget: &'a Budget) -> io::Result<(i
         Packing::None => Box::new(whole),
         Packing::Gzip => Box::new(MultiGzDecoder::new(whole)),
         Packing::Zstd => Box::new(zstd::Decoder::new(whole)?),
+        Packing::Xz => Box::new(XzReader::new(whole)),
         Packing::Other(name) => {
-            return Err(io::Error::other(format!("it is packed with {name}: expected gzip, zstd or plain tar")));
+            let message = format!("unsupported compression {name}: expected gzip, zstd or xz");
+            return Err(io::Error::new(io::ErrorKind::Unsupported, message));
         }
     };
     Ok((Bounded { inner, packed: count, unpacked: 0, budget }, packing != Packing::None))
@@ -170,6 +174,18 @@ mod tests {
         assert_eq!(read(b"").unwrap(), b"");
         assert!(read(b"\xfd7zXZ\0").unwrap_err().to_string().contains("xz"));
         assert!(read(&gzip(b"cut")[..12]).is_err());
+    }
+
+    #[test]
+    fn xz_streams_are_concatenated_and_truncation_is_refused() {
+        let stream: &[u8] = b"\
+            \xfd\x37\x7a\x58\x5a\x00\x00\x04\xe6\xd6\xb4\x46\x02\x00\x21\x01\x0c\x00\x00\x00\x8f\x98\x41\x9c\
+            \x01\x00\x03\x6f\x6e\x65\x20\x00\x5a\x8c\x83\xa3\x31\x35\xef\x7e\x00\x01\x1c\x04\x6f\x2c\x9c\xc1\
+            \x1f\xb6\xf3\x7d\x01\x00\x00\x00\x00\x04\x59\x5a";
+        assert_eq!(read(&[stream, &[0; 4], stream].concat()).unwrap(), b"one one ");
+        for length in 6..stream.len() {
+            assert_eq!(read(&stream[..length]).unwrap_err().to_string(), "the xz file is truncated");
+        }
     }
 
     #[test]

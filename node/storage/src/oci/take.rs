@@ -38,6 +38,17 @@ pub enum TakeError {
     /// It is no disk that a virtual machine could boot.
     #[error("{0}")]
     Disk(String),
+    /// The file is neither an image archive nor a bootable disk.
+    #[error("{problem}")]
+    Unsupported {
+        /// A description of the file.
+        problem: String,
+        /// How to get a usable one.
+        hint: &'static str,
+    },
+    /// A disk image is truncated or corrupt.
+    #[error(transparent)]
+    DiskImage(#[from] fabric::disk_image::DiskImageError),
     /// There is no image for the requested platform.
     #[error("there is no image for {wanted}, only for {}", .there.join(", "))]
     Platform {

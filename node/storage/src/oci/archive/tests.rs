@@ -117,7 +117,9 @@ async fn a_layout_is_verified_by_its_digests() {
 #[tokio::test]
 async fn what_is_no_archive_of_an_image_says_so() {
     let (_dir, store) = store();
-    assert!(error(&store, b"what is this?", None).await.contains("cut short"));
+    assert!(error(&store, b"what is this?", None).await.contains("neither an image archive"));
+    assert_eq!(error(&store, b"", None).await, "the file is empty");
+    assert!(error(&store, b"BZh9", None).await.starts_with("unsupported compression bzip2"));
     assert!(error(&store, &layer("x"), None).await.contains("lacks index.json and manifest.json"));
     assert!(error(&store, &saved().done()[..5000], Some("app:1")).await.contains("cut short"));
     let escape = Tar::new().file("../../x", b"x").done();

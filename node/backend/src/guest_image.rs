@@ -1,0 +1,21 @@
+//! Refuses image updates that would have no effect on a virtual machine.
+//!
+//! An image is copied to the boot volume once, at the first start. Later starts boot that volume.
+
+use fabric::model::{MachineSpec, VolumeMount};
+use raft_store::codes;
+use smartnode_api::failure::Failure;
+
+/// Checks an update that changes the image of the machine or service `name`.
+pub fn check_new_image(noun: &str, name: &str, before: &MachineSpec, after: &MachineSpec) -> Result<(), Failure> {
+    let unchanged = |disk: &VolumeMount| after.options.is_vm() && before.options.disk().as_ref() == Some(disk);
+    let Some(disk) = after.options.disk().filter(unchanged) else { return Ok(()) };
+    let renamed = |mount: VolumeMount| if mount.is_disk() { format!("new-{mount}") } else { mount.to_string() };
+    let volumes: Vec<String> = after.options.mounts().map(renamed).collect();
+    let message = format!("{noun} {name} boots from volume {}, which a new image does not replace", disk.source);
+    let keep = if noun == "machine" { "to change only the CD, add --keep-disk; " } else { "" };
+    let image = &after.image;
+    Err(Failure::new(codes::IN_USE, message).hint(format!(
+        "{keep}to boot the image from a new volume: smartnode {noun} update {name} --image {image} --set 'volumes={volumes:?}'"
+    )))
+}
