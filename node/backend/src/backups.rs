@@ -6,7 +6,7 @@ use fabric::model::{BackupPlan, Name, VolumeRecord, check_backup};
 use fabric::rpc::Refusal;
 use fabric::seams::draw;
 use raft_store::codes;
-use raft_store::command::{Command, RestoreKept, SettingAsk, VolumeCommand};
+use raft_store::command::{Command, GroupAction, RestoreKept, SettingAsk, VolumeCommand};
 use smartnode_api::backend::*;
 use smartnode_api::failure::{Class, Failure};
 use smartnode_api::types::{BackUpCluster, BackUpVolume, CreateVolume, ScheduleBackups, Volume, VolumeBackups};
@@ -19,6 +19,7 @@ use smartnode_storage::space::to_spare;
 use smartnode_storage::volumes::Aside;
 
 use super::NodeBackend;
+use super::group_snapshots::group_command;
 
 impl NodeBackend {
     /// Receives the content of a volume, then proposes the `command` that records it in the ledger. The content of a
@@ -59,12 +60,15 @@ impl NodeBackend {
         asked: ScheduleBackups,
         expected_revision: Option<u64>,
     ) -> Result<VolumeCommand> {
-        let ScheduleBackups { place, every_ms, keep, before, after } = asked;
+        let ScheduleBackups { place, every_ms, keep, before, after, group } = asked;
         let hooks = backup::hooks_of(&before, &after)?;
         let kept = place.map(|place| Kept { place, hooks, images: false });
         let plan = kept.map(|kept| self.plan(&volume.id.to_string(), kept, (every_ms, keep))).transpose()?;
         let (tenant, name) = (volume.tenant.clone(), volume.name.clone());
-        Ok(VolumeCommand::Schedule { tenant, name, plan, expected_revision })
+        Ok(match plan {
+            Some(plan) if group => group_command(&tenant, &name, GroupAction::Schedule { plan, expected_revision }),
+            plan => VolumeCommand::Schedule { tenant, name, plan, expected_revision },
+        })
     }
 
     /// A schedule for the ledger; `about` is the id of the volume or cluster.
@@ -132,7 +136,11 @@ impl BackupBackend for NodeBackend {
         // Checked before the operation begins, so that a dry run reports unusable keys, too.
         backup::keys(&asked.place)?;
         backup::hooks_of(&asked.before, &asked.after)?;
-        let words = ["backup", tenant.as_str(), name.as_str(), &asked.place.to];
+        if asked.group {
+            self.cluster.ledger.read(|state| backup::group_sources(state, &volume))?;
+        }
+        let words =
+            [if asked.group { "group backup" } else { "backup" }, tenant.as_str(), name.as_str(), &asked.place.to];
         let request = write.idempotency.map(|key| Request::new(&write.caller.subject, key, &words));
         let context = self.context.clone();
         self.begin((write, request), ("backup", Some(tenant), name.as_str()), move |progress| async move {

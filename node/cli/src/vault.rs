@@ -3,6 +3,8 @@
 //! Nodes write backups, and this program reads them, so no node gets the secret key.
 #![expect(clippy::disallowed_methods, reason = "reads and makes key files of the user, which no seam covers")]
 
+mod group;
+
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -98,6 +100,9 @@ pub struct BackupArgs {
     /// Shell command to run there once the moment of the backup is over, whatever has become of it
     #[arg(long, value_name = "COMMAND")]
     after: Option<String>,
+    /// Back up all volumes of its placement group at one instant
+    #[arg(long)]
+    group: bool,
     #[command(flatten)]
     access: AccessArgs,
 }
@@ -128,6 +133,9 @@ pub struct RestoreArgs {
     /// Keep this many copies of the new volume on other nodes
     #[arg(long, value_name = "N", default_value_t = 0)]
     copies: u32,
+    /// Restore all volumes of a group backup; with a new NAME, the others become NAME-VOLUME
+    #[arg(long)]
+    group: bool,
 }
 
 /// Parses the time of the wanted backup.
@@ -242,11 +250,11 @@ fn in_shell(command: Option<String>) -> Vec<String> {
 
 /// `volume backup`.
 pub async fn back_up(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
-    let BackupArgs { name, to, every, keep, before, after, access } = args;
+    let BackupArgs { name, to, every, keep, before, after, group, access } = args;
     let (before, after) = (in_shell(before), in_shell(after));
     let path = session.tenant_path(&format!("volumes/{}", segment(&name)));
     if every == Some(Every(None)) {
-        let none = ScheduleBackups { place: None, every_ms: DAY_MS, keep: KEPT, before, after };
+        let none = ScheduleBackups { place: None, every_ms: DAY_MS, keep: KEPT, before, after, group: false };
         return schedule(session, &path, none).await;
     }
     let to = to.ok_or_else(|| {
@@ -257,17 +265,20 @@ pub async fn back_up(session: &mut Session, args: BackupArgs) -> Result<(), CliE
     if let Some(Every(Some(every))) = every {
         let place = for_schedule(place, &key)?;
         let every_ms = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
-        let planned = ScheduleBackups { place: Some(place), every_ms, keep: keep.unwrap_or(KEPT), before, after };
+        let planned =
+            ScheduleBackups { place: Some(place), every_ms, keep: keep.unwrap_or(KEPT), before, after, group };
         return schedule(session, &path, planned).await;
     }
     let place = for_nodes(place, &key);
-    let operation: Operation =
-        session.write(Method::POST, &format!("{path}/backup"), &BackUpVolume { place, keep, before, after }).await?;
+    let operation: Operation = session
+        .write(Method::POST, &format!("{path}/backup"), &BackUpVolume { place, keep, before, after, group })
+        .await?;
     if session.global.dry_run {
         return Ok(());
     }
     session.follow_to_its_end(operation).await?;
-    session.say_done(&format!("volume {name} is backed up"))
+    let scope = if group { "the group of " } else { "" };
+    session.say_done(&format!("{scope}volume {name} is backed up"))
 }
 
 async fn schedule(session: &mut Session, path: &str, planned: ScheduleBackups) -> Result<(), CliError> {
@@ -339,19 +350,32 @@ struct Listed {
     sent_bytes: u64,
     /// Name of the backup's directory. It is unique, but several volumes may have the same name.
     volume_id: String,
+    /// Equal in the backups that were taken at one instant.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<String>,
 }
 
 impl From<StoredBackup> for Listed {
     fn from(found: StoredBackup) -> Self {
         let (volume_id, backup) = (found.directory(), found.backup);
         let made = Timestamp::from_millisecond(backup.made_ms as i64).unwrap_or_default().to_string();
-        let Backup { cluster, tenant, volume, made_ms, size_bytes, sent_bytes, .. } = backup;
-        Listed { volume, tenant, cluster, made, made_ms, size_bytes, sent_bytes, volume_id }
+        let Backup { cluster, tenant, volume, made_ms, size_bytes, sent_bytes, group, .. } = backup;
+        Listed {
+            volume,
+            tenant,
+            cluster,
+            made,
+            made_ms,
+            size_bytes,
+            sent_bytes,
+            volume_id,
+            group: group.map(|group| group.id),
+        }
     }
 }
 
 impl Row for Listed {
-    const COLUMNS: &'static [&'static str] = &["volume", "tenant", "made", "age", "size", "sent", "directory"];
+    const COLUMNS: &'static [&'static str] = &["volume", "tenant", "made", "age", "size", "sent", "directory", "group"];
     fn name(&self) -> String {
         self.made.clone()
     }
@@ -364,6 +388,7 @@ impl Row for Listed {
             human::bytes(self.size_bytes),
             human::bytes(self.sent_bytes),
             self.volume_id.clone(),
+            self.group.as_deref().unwrap_or("-").chars().take(8).collect(),
         ]
     }
 }
@@ -414,7 +439,7 @@ async fn prune(global: &Global, args: &FromArgs, keep: usize) -> Result<(), CliE
     for StoredBackup { repository, backup: Backup { volume, .. } } in volumes(global, args, &args.access.key()?).await?
     {
         if global.dry_run {
-            let count = repository.backups().await.map_err(refused)?.0.len().saturating_sub(keep);
+            let count = repository.count_expired(keep).await.map_err(refused)?;
             words(&volume, count, "would be removed");
             continue;
         }
@@ -494,11 +519,7 @@ fn make_key(global: &Global, file: &Path) -> Result<(), CliError> {
 /// Chooses the backup to restore: the latest one, or the latest one before `at_ms`. If there are backups of several
 /// volumes, the volume with the new volume's name is used. Also returns the number of other volumes with the chosen
 /// name.
-fn choose(
-    found: Vec<StoredBackup>,
-    (tenant, name): (&str, &str),
-    at_ms: Option<u64>,
-) -> Result<(StoredBackup, usize), CliError> {
+fn choose(found: Vec<StoredBackup>, name: &str, at_ms: Option<u64>) -> Result<(StoredBackup, usize), CliError> {
     let names: BTreeSet<String> = found.iter().map(|found| found.backup.volume.clone()).collect();
     let wanted = if names.len() > 1 { names.get(name) } else { names.first() };
     let Some(wanted) = wanted.cloned() else {
@@ -506,10 +527,7 @@ fn choose(
             format!("there are backups of several volumes: {}", names.into_iter().collect::<Vec<_>>().join(", "));
         return Err(CliError::new(Exit::Usage, words).hint("name one of them: --volume NAME"));
     };
-    let mut found: Vec<StoredBackup> = found.into_iter().filter(|found| found.backup.volume == wanted).collect();
-    if found.iter().any(|found| found.backup.tenant == tenant) {
-        found.retain(|found| found.backup.tenant == tenant);
-    }
+    let found: Vec<StoredBackup> = found.into_iter().filter(|found| found.backup.volume == wanted).collect();
     let clusters: BTreeSet<&str> = found.iter().map(|found| found.backup.cluster.as_str()).collect();
     if clusters.iter().filter(|cluster| !cluster.is_empty()).count() > 1 {
         let words = format!("several clusters have made backups of a volume {wanted} there");
@@ -525,35 +543,86 @@ fn choose(
     Ok((chosen, volumes.len() - 1))
 }
 
+/// Leaves the backups of one tenant: the target tenant's, or another one's that `--volume` selects unambiguously.
+fn of_one_tenant(
+    mut found: Vec<StoredBackup>,
+    tenant: &str,
+    name: &str,
+    is_explicit: bool,
+) -> Result<Vec<StoredBackup>, CliError> {
+    if found.iter().any(|found| found.backup.volume == name) {
+        found.retain(|found| found.backup.volume == name);
+    }
+    if found.iter().any(|found| found.backup.tenant == tenant) {
+        found.retain(|found| found.backup.tenant == tenant);
+        return Ok(found);
+    }
+    let owners: BTreeSet<&str> = found.iter().map(|found| found.backup.tenant.as_str()).collect();
+    if is_explicit && owners.len() == 1 {
+        return Ok(found);
+    }
+    let option = |it: &StoredBackup| format!("--volume {} ({}/{})", it.directory(), it.backup.tenant, it.backup.volume);
+    let options: Vec<String> = found.iter().map(option).collect::<BTreeSet<_>>().into_iter().take(5).collect();
+    let owners = Vec::from_iter(owners).join(", ");
+    Err(CliError::new(Exit::Usage, format!("the matching backups belong to tenant {owners}, not to {tenant}"))
+        .hint(format!("to restore another tenant's data, add {}", options.join(" or "))))
+}
+
 /// `volume restore`.
 pub async fn restore(session: &mut Session, args: RestoreArgs) -> Result<(), CliError> {
-    let RestoreArgs { name, from, at, copies } = args;
+    let RestoreArgs { name, from, at, copies, group } = args;
     let key = Arc::new(from.access.key()?);
     let at_ms = at.map(|at| at.at_ms(output::now_ms()));
     let tenant = session.global.tenant().to_owned();
     let found = look(&session.global, &from, (&key, false)).await?;
-    let (chosen, others) = choose(found, (&tenant, &name), at_ms)?;
+    let found = of_one_tenant(found, &tenant, &name, from.volume.is_some())?;
+    let (chosen, others) = choose(found, &name, at_ms)?;
     if others > 0 {
         let (directory, volume) = (chosen.directory(), &chosen.backup.volume);
         let words = format!("this is the volume in {directory}; {others} more of the name {volume} have backups there");
         session.say(&format!("{words}: --volume DIRECTORY names one"));
     }
-    let StoredBackup { repository, backup } = chosen;
+    if chosen.backup.tenant != tenant {
+        session.say(&format!("warning: restoring data of tenant {} into tenant {tenant}", chosen.backup.tenant));
+    }
+    if group {
+        return group::restore(session, &key, &chosen, &name, copies).await;
+    }
+    if let Some(count @ 2..) = chosen.backup.group.as_ref().map(|group| group.folders.len()) {
+        session.say(&format!("warning: restoring 1 of {count} volumes of a group backup; --group restores all"));
+    }
+    let Some(volume) = upload(session, &key, &chosen, &name, copies).await? else { return Ok(()) };
+    output::one(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+}
+
+fn content_path(session: &Session, backup: &Backup, name: &str, copies: u32) -> String {
+    let path = session.tenant_path(&format!("volumes/{}/content", segment(name)));
+    format!("{path}?size_bytes={}&copies={copies}", backup.size_bytes)
+}
+
+/// Creates the volume `name` from a backup. Returns none in a dry run.
+async fn upload(
+    session: &mut Session,
+    key: &Arc<BackupKey>,
+    stored: &StoredBackup,
+    name: &str,
+    copies: u32,
+) -> Result<Option<Volume>, CliError> {
+    let StoredBackup { repository, backup } = stored;
     let made = human::age(output::now_ms(), backup.made_ms);
     session.say(&format!("restoring {} as it was {made}", backup.volume));
     if session.global.dry_run {
         session.say("dry run: the backup is there; nothing was changed");
-        return Ok(());
+        return Ok(None);
     }
-    let path = session.tenant_path(&format!("volumes/{}/content", segment(&name)));
-    let path = format!("{path}?size_bytes={}&copies={copies}", backup.size_bytes);
+    let path = content_path(session, backup, name, copies);
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
     let done = AtomicU64::new(0);
     let tell = |packs: u64, all: u64| done.store(packs * 1000 / all.max(1), Ordering::Relaxed);
     // This end of the pipe is dropped with the future, which tells the node that the data are complete.
     let sending = async {
         let mut near = near;
-        repository.send(&key, &backup, &mut near, &tell).await
+        repository.send(key, backup, &mut near, &tell).await
     };
     let taking = session.client.upload::<Volume>(&path, Body::from_stream(ReaderStream::new(far)));
     let both = async { tokio::join!(sending, taking) };
@@ -562,7 +631,7 @@ pub async fn restore(session: &mut Session, args: RestoreArgs) -> Result<(), Cli
         (Err(error), taken) if taken.is_ok() || !matches!(error, VaultError::Stream(_)) => return Err(refused(error)),
         (_, taken) => taken?,
     };
-    output::one(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+    Ok(Some(volume))
 }
 
 #[cfg(test)]
@@ -590,7 +659,7 @@ mod tests {
     #[tokio::test]
     async fn the_last_backup_of_the_same_name_is_restored() {
         async fn chosen(backups: &[(&str, u64)], name: &str, at_ms: Option<u64>) -> Result<u64, CliError> {
-            choose(found(backups).await, ("default", name), at_ms).map(|(found, _)| found.backup.made_ms)
+            choose(found(backups).await, name, at_ms).map(|(found, _)| found.backup.made_ms)
         }
         let all = [("data", 1), ("conf", 2), ("data", 3), ("data", 5)];
         assert_eq!(chosen(&all, "data", None).await, Ok(5));
@@ -600,14 +669,23 @@ mod tests {
         let unclear = chosen(&all, "other", None).await.unwrap_err();
         assert!(unclear.cause.ends_with("conf, data"), "{unclear}");
 
-        // The store has backups of several tenants and clusters.
-        let mut two = found(&[("data", 1), ("data", 2)]).await;
-        two[0].backup.tenant = "acme".into();
-        let choose = |found, tenant| choose(found, (tenant, "data"), None).map(|(found, _)| found.backup.made_ms);
-        assert_eq!(choose(two, "acme"), Ok(1));
         let mut two = found(&[("data", 1), ("data", 2)]).await;
         (two[0].backup.cluster, two[1].backup.cluster) = ("a".into(), "b".into());
-        assert!(choose(two, "acme").unwrap_err().hint.unwrap().contains("--volume DIRECTORY"));
+        assert!(choose(two, "data", None).err().unwrap().hint.unwrap().contains("--volume DIRECTORY"));
+    }
+
+    #[tokio::test]
+    async fn a_backup_of_another_tenant_must_be_named() {
+        for (owners, is_explicit, expected) in [
+            (["acme", "default"], false, Some(1)),
+            (["default", "default"], false, None),
+            (["default", "default"], true, Some(2)),
+            (["default", "shop"], true, None),
+        ] {
+            let mut two = found(&[("data", 1), ("data", 2)]).await;
+            two.iter_mut().zip(owners).for_each(|(found, owner)| found.backup.tenant = owner.into());
+            assert_eq!(of_one_tenant(two, "acme", "data", is_explicit).ok().map(|left| left.len()), expected);
+        }
     }
 
     #[test]

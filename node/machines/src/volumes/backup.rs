@@ -8,29 +8,31 @@ pub mod elsewhere;
 pub mod hooks;
 pub mod secrets;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::VolumeId;
-use fabric::model::{BackupPlan, VolumeHome, VolumeRecord};
+use fabric::model::{BackupPlan, Beginning, VolumeRecord};
 use fabric::rpc::{Refusal, Router};
 use fabric::seams::{Clock, draw};
 use fabric::transport::StreamRouter;
+use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
+use raft_store::state::State;
 use smartnode_api::types::{BackUpVolume, BackupPlace};
 use smartnode_backup::places::{Made, rest};
 use smartnode_storage::space::to_spare;
 use smartnode_storage::stream::StreamError;
 use smartnode_storage::vault::{
-    Backup, Holder, Login, Moment, Place, Repository, Store, Surroundings, VaultError, WriteKey, Writer, add_present,
-    take,
+    Backup, BackupGroup, Holder, Login, Moment, Place, Repository, Store, Surroundings, VaultError, WriteKey, Writer,
+    add_present, take,
 };
 use smartnode_storage::volumes::on_no_node;
 
 use self::hooks::Hooks;
-use super::home_here;
-use super::keeper::{PIPE_BYTES, give, pipe};
+use super::keeper::{PIPE_BYTES, pipe};
+use super::{home_here, sets};
 use crate::context::{Context, Starting};
 use crate::operations::Progress;
 
@@ -46,6 +48,8 @@ const TRIES: u32 = 5;
 const REST: Duration = Duration::from_secs(2);
 /// File beside a volume in which blocks wait to be sent.
 const WAITING: &str = "backup";
+/// From this feature level on, every node understands requests for group backups.
+const GROUP_LEVEL: u32 = 5;
 
 /// The commands that a client wants to run before and after a backup.
 ///
@@ -96,7 +100,39 @@ async fn unless_cancelled<T>(
     }
 }
 
-/// Backs up a volume of this node. Only the `first` backup may begin with an empty place.
+/// The volumes of a group snapshot or backup: `volume`, then the others of its placement group by name.
+pub fn group_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a VolumeRecord> {
+    let mut group = sets::of(state, volume);
+    group.retain(|other| other.id != volume.id && other.snapshot_of.is_none());
+    group.sort_by(|a, b| a.name.cmp(&b.name));
+    group.insert(0, volume);
+    group
+}
+
+/// The volumes that a group backup reads. Volumes that were never used have no data and are left out.
+///
+/// # Errors
+/// When they cannot be read at one instant.
+pub fn group_sources(state: &State, volume: &VolumeRecord) -> Result<Vec<VolumeRecord>, Refusal> {
+    if state.settings.feature_level < GROUP_LEVEL {
+        return Err(Refusal::new(raft_store::codes::FEATURE_LEVEL, "group backups need version 0.5 on all nodes")
+            .hint("smartnode node upgrade"));
+    }
+    let mut group = group_of(state, volume);
+    group.retain(|member| member.home.is_some_and(|home| home.settled || home.begins != Beginning::Empty));
+    state.check_capture(&group)?;
+    Ok(group.into_iter().cloned().collect())
+}
+
+/// A volume that is being backed up.
+struct Source {
+    volume: VolumeRecord,
+    epoch: u64,
+    path: PathBuf,
+    writer: Writer,
+}
+
+/// Backs up a volume of this node, or its group. Only the `first` backup may begin with an empty place.
 ///
 /// # Errors
 /// When there is no new backup. Earlier ones are unchanged.
@@ -113,44 +149,78 @@ pub async fn make(
     // The volume may have left this node.
     cluster.ledger.linearizable().await?;
     let found = cluster.ledger.read(|state| state.volumes.get(&id).cloned());
-    let found = found.and_then(|volume| Some((home_here(cluster, &volume).filter(|home| home.settled)?, volume)));
-    let Some((home, volume)) = found else {
+    let Some(volume) = found.filter(|volume| home_here(cluster, volume).is_some_and(|home| home.settled)) else {
         return Err(Refusal::new("conflict", format!("the volume is not on {} any more", cluster.name))
             .hint("look where it is, and try again: smartnode volume list"));
     };
+    let members = match asked.group {
+        true => cluster.ledger.read(|state| group_sources(state, &volume))?,
+        false => vec![volume.clone()],
+    };
     progress.phase("looking at the backups", 10);
     let hooks = hooks_of(&asked.before, &asked.after)?;
-    let mut writer = begin(context, id, (asked, first)).await?;
-    let Some(path) = context.hosting.volumes.file(id) else {
-        return Err(Refusal::new("backup", "this node keeps volumes in a way that cannot be backed up"));
-    };
-    if writer.is_empty() {
-        send_present(&mut writer, &path, progress).await?;
+    let mut sources = Vec::new();
+    for volume in members {
+        // Another member may be new to the group. The named volume, which comes first, detects a replaced store.
+        let mut writer = begin(context, volume.id, (asked, first || volume.id != id)).await?;
+        let Some(path) = context.hosting.volumes.file(volume.id) else {
+            return Err(Refusal::new("backup", "this node keeps volumes in a way that cannot be backed up"));
+        };
+        if writer.is_empty() {
+            send_present(&mut writer, &path, progress).await?;
+        }
+        sources.push(Source { epoch: volume.home.map_or(0, |home| home.epoch), volume, path, writer });
     }
-    let taking = moment_of(context, (id, home), (&mut writer, &path), progress);
-    let (moment, failed) = hooks.around((context, &volume), &progress.cancelled, taking).await?;
-    progress.phase("sending what has changed", 700);
-    let about = Backup {
-        cluster: cluster.id.to_string(),
-        tenant: volume.tenant.to_string(),
-        volume: volume.name.to_string(),
-        made_ms: moment.stamp.at_ms,
-        size_bytes: moment.size_bytes,
-        ..Backup::default()
-    };
-    let meter = progress.meter();
-    let tell = |done: u64, all: u64| meter.at(700 + (done * 250 / all.max(1)) as u32);
-    let content = unless_cancelled(progress, moment.add(&mut writer, &tell)).await?;
-    let backup = writer.keep(about, &content).await?;
+    let taking = capture(context, &mut sources, progress);
+    let (moments, failed) = hooks.around((context, &volume), &progress.cancelled, taking).await?;
+    let backups = store(context, &mut sources, moments, asked.group, progress).await?;
     progress.phase("removing old backups", 950);
-    let stay = match asked.keep {
-        Some(keep) => writer.prune(keep as usize, Some(&backup)).await.err(),
-        None => None,
-    };
-    if let Err(error) = writer.end().await {
-        tracing::info!(volume = %volume.name, %error, "the lock of the backups goes by its age");
+    let mut prune_error = None;
+    for (Source { volume, mut writer, .. }, backup) in sources.into_iter().zip(&backups) {
+        if let Some(keep) = asked.keep {
+            prune_error = writer.prune(keep as usize, Some(backup)).await.err().or(prune_error);
+        }
+        if let Err(error) = writer.end().await {
+            tracing::info!(volume = %volume.name, %error, "failed to release the backup lock; waiting for it to expire");
+        }
     }
-    Ok(Made { made_ms: backup.made_ms, rest: rest(failed, stay) })
+    Ok(Made { made_ms: backups[0].made_ms, rest: rest(failed, prune_error) })
+}
+
+/// Uploads the captured blocks, then records a backup of each volume.
+async fn store(
+    context: &Context,
+    sources: &mut [Source],
+    moments: Vec<Moment>,
+    is_group: bool,
+    progress: &Progress,
+) -> Result<Vec<Backup>, Refusal> {
+    progress.phase("sending what has changed", 700);
+    let group = is_group.then(|| BackupGroup {
+        id: VolumeId(draw(&*context.seams.entropy)).to_string(),
+        folders: sources.iter().map(|source| source.volume.id.to_string()).collect(),
+    });
+    let made_ms = context.cluster.ledger.time_of(moments[0].stamp.at_ms);
+    let (meter, count, mut uploaded) = (progress.meter(), sources.len() as u64, Vec::new());
+    for (source, moment) in sources.iter_mut().zip(moments) {
+        let about = Backup {
+            cluster: context.cluster.id.to_string(),
+            tenant: source.volume.tenant.to_string(),
+            volume: source.volume.name.to_string(),
+            made_ms,
+            size_bytes: moment.size_bytes,
+            group: group.clone(),
+            ..Backup::default()
+        };
+        let index = uploaded.len() as u64;
+        let report = |done: u64, all: u64| meter.at(700 + ((index * 250 + done * 250 / all.max(1)) / count) as u32);
+        uploaded.push((about, unless_cancelled(progress, moment.add(&mut source.writer, &report)).await?));
+    }
+    let mut backups = Vec::new();
+    for (source, (about, content)) in sources.iter_mut().zip(uploaded) {
+        backups.push(source.writer.keep(about, &content).await?);
+    }
+    Ok(backups)
 }
 
 /// Opens the backups of a volume, and locks them for writing.
@@ -179,52 +249,58 @@ async fn send_present(writer: &mut Writer, path: &Path, progress: &Progress) -> 
     unless_cancelled(progress, add_present(writer, path, &tell)).await
 }
 
-/// Takes the content of a volume at one point in time. If too much has changed since it was sent, it is sent once more.
-async fn moment_of(
-    context: &Context,
-    (volume, home): (VolumeId, VolumeHome),
-    (writer, path): (&mut Writer, &Path),
-    progress: &Progress,
-) -> Result<Moment, Refusal> {
+/// Captures the volumes at one instant. If too much has changed since they were sent, they are sent again first.
+async fn capture(context: &Context, sources: &mut [Source], progress: &Progress) -> Result<Vec<Moment>, Refusal> {
     let mut tries = TRIES;
     loop {
         progress.phase("taking a moment of the volume", 650);
-        let error = match moment_now(context, (volume, home), (writer, path), progress).await {
-            Ok(moment) => return Ok(moment),
+        let error = match try_capture(context, sources, progress).await {
+            Ok(moments) => return Ok(moments),
             Err(error) => error,
         };
         tries -= 1;
         if tries == 0 || progress.cancelled.is_cancelled() {
             return Err(error.into());
         }
-        tracing::info!(volume = %volume.short(), %error, "a moment of a volume is not to be had yet");
+        tracing::info!(volume = %sources[0].volume.name, %error, "failed to capture a backup; retrying");
         tokio::time::sleep(REST).await;
         if matches!(error, VaultError::TooMuch) {
             // This takes less time than before, so less changes meanwhile.
-            send_present(writer, path, progress).await?;
+            for source in &mut *sources {
+                send_present(&mut source.writer, &source.path, progress).await?;
+            }
         }
     }
 }
 
-async fn moment_now(
-    context: &Context,
-    (volume, home): (VolumeId, VolumeHome),
-    (writer, path): (&Writer, &Path),
-    progress: &Progress,
-) -> Result<Moment, VaultError> {
-    let copy = on_no_node(draw(&*context.seams.entropy));
-    let (near, far) = tokio::io::duplex(PIPE_BYTES);
-    let mut claim = context.hosting.coming.claim();
-    let mut room = |needed| context.hosting.host.disk().map(|disk| claim.ask(needed, to_spare(disk)));
-    let waiting = path.with_file_name(WAITING);
-    let wanted = || !progress.cancelled.is_cancelled();
-    let giving = give(context, (volume, home.epoch), (copy, pipe(near)), &wanted);
-    match tokio::join!(giving, take(writer, pipe(far), &waiting, &mut room)) {
-        (_, Ok(moment)) => Ok(moment),
-        // The sender's failure is the cause of the stream's error.
-        (Err(refusal), Err(VaultError::Stream(_))) => Err(StreamError::Refused(refusal).into()),
-        (_, Err(error)) => Err(error),
+async fn try_capture(context: &Context, sources: &[Source], progress: &Progress) -> Result<Vec<Moment>, VaultError> {
+    let (mut senders, mut receivers) = (Vec::new(), Vec::new());
+    for source in sources {
+        let (near, far) = tokio::io::duplex(PIPE_BYTES);
+        senders.push(((source.volume.id, source.epoch), pipe(near)));
+        receivers.push(async move {
+            let mut claim = context.hosting.coming.claim();
+            let mut room = |needed| context.hosting.host.disk().map(|disk| claim.ask(needed, to_spare(disk)));
+            take(&source.writer, pipe(far), &source.path.with_file_name(WAITING), &mut room).await
+        });
     }
+    // A restore or a move since the backup began may have replaced only some of the volumes.
+    let is_unchanged = |state: &State| {
+        sources.iter().all(|it| state.volumes.get(&it.volume.id).and_then(|now| now.home) == it.volume.home)
+    };
+    let wanted = || !progress.cancelled.is_cancelled() && context.cluster.ledger.read(is_unchanged);
+    let sending = sets::give(context, senders, on_no_node(draw(&*context.seams.entropy)), &wanted);
+    let (sent, received) = tokio::join!(sending, join_all(receivers));
+    let mut moments = Vec::new();
+    for result in received {
+        match result {
+            // The sender or another receiver has the cause.
+            Err(VaultError::Stream(_)) if sent.is_err() => {}
+            result => moments.push(result?),
+        }
+    }
+    sent.map_err(StreamError::Refused)?;
+    Ok(moments)
 }
 
 /// When the next backup is due, Unix milliseconds. A last backup with a time too far ahead does not count: its clock
@@ -271,7 +347,7 @@ async fn by_schedule(context: &Context, id: VolumeId) -> Result<(), Refusal> {
     let making = async {
         let secrets::Kept { place, hooks: Hooks { before, after }, .. } =
             secrets::open(&context.cluster, volume).await?;
-        let asked = BackUpVolume { place, keep: Some(plan.keep), before, after };
+        let asked = BackUpVolume { place, keep: Some(plan.keep), before, after, group: volume.options.backup_group };
         let progress = context.operations.begin("backup", Some(volume.tenant.clone()), volume.name.as_str())?;
         let made = make(context, id, (&asked, plan.last_ms.is_none()), &progress).await;
         match &made {

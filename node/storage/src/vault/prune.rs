@@ -15,6 +15,7 @@ use fabric::ids::Digest;
 use super::VaultError;
 use super::keys::BlockName;
 use super::repository::{Backup, Repository, id_of};
+use super::retention::{complete_groups, expired};
 use super::store::StoreError;
 use super::writer::Writer;
 
@@ -97,7 +98,8 @@ impl Writer {
         if let Some(error) = lost.into_iter().next() {
             return Err(error);
         }
-        let mut staying = backups.split_off(backups.len().saturating_sub(count.max(1)));
+        let expired = expired(&backups, &complete_groups(&self.repository, &backups).await?, count);
+        let mut staying: Vec<Backup> = backups.extract_if(.., |backup| !expired.contains(&backup.id)).collect();
         let is_made = |backup: &mut Backup| made.is_some_and(|made| made.id == backup.id);
         staying.extend(backups.extract_if(.., is_made));
         if backups.is_empty() {

@@ -65,6 +65,18 @@ pub struct Backup {
     pub size_bytes: u64,
     /// Bytes that were sent to the place for it.
     pub sent_bytes: u64,
+    /// The group backup that it is a part of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<BackupGroup>,
+}
+
+/// Links the backups of several volumes that hold the same instant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupGroup {
+    /// Random, and equal in all members.
+    pub id: String,
+    /// The repositories of the members, in the order in which they are written.
+    pub folders: Vec<String>,
 }
 
 /// The content of a backup: names of blocks.
@@ -185,6 +197,12 @@ impl Repository {
             }
         }
         if found.is_empty() && others > 0 { Err(VaultError::Key) } else { Ok(found) }
+    }
+
+    /// The repository in another folder of the same store, with the same key.
+    #[must_use]
+    pub fn sibling(&self, folder: &str) -> Self {
+        Repository { folder: folder.to_owned(), ..self.clone() }
     }
 
     /// The full name of an object in this repository.

@@ -50,7 +50,8 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let volume = self.volume_named(tenant, name, expected)?;
         let plan = plan.map(|plan| begun(plan, volume.backup.as_deref())).transpose()?;
-        let changed = VolumeRecord { backup: plan.map(Box::new), ..volume.clone() };
+        let mut changed = VolumeRecord { backup: plan.map(Box::new), ..volume.clone() };
+        changed.options.backup_group = false;
         self.put_volume(changed);
         Ok(Outcome::Done { revision: self.revision() })
     }

@@ -1,0 +1,76 @@
+//! Turns requests for group snapshots into ledger commands.
+
+use fabric::ids::VolumeId;
+use fabric::model::{Name, VolumeRecord};
+use fabric::seams::draw;
+use raft_store::codes;
+use raft_store::command::{GroupAction, GroupCommand, VolumeCommand};
+use smartnode_api::backend::{Result, Write};
+use smartnode_api::failure::Failure;
+use smartnode_machines::volumes::backup;
+
+use super::NodeBackend;
+
+pub(super) fn group_command(tenant: &Name, name: &Name, action: GroupAction) -> VolumeCommand {
+    VolumeCommand::Group(Box::new(GroupCommand { tenant: tenant.clone(), name: name.clone(), action }))
+}
+
+impl NodeBackend {
+    /// The command that snapshots the group of volume `of`. `first` is the snapshot of that volume.
+    pub(super) async fn snapshot_group(&self, first: &VolumeRecord, of: &Name) -> Result<VolumeCommand> {
+        // A stale replica could miss a member.
+        self.cluster.ledger.linearizable().await?;
+        let mut sources = vec![(of.clone(), first.id)];
+        self.cluster.ledger.read(|state| {
+            let group = state.volume_by_name(&first.tenant, of).map(|volume| backup::group_of(state, volume));
+            let others = group.into_iter().flatten().skip(1);
+            sources.extend(others.map(|other| (other.name.clone(), VolumeId(draw(&*self.context.seams.entropy)))));
+        });
+        let action = GroupAction::Snapshot { sources, copies: first.copies_wanted, every_ms: first.every_ms };
+        Ok(group_command(&first.tenant, &first.name, action))
+    }
+
+    /// The command that restores a snapshot. For a member of a group snapshot the client must choose: restoring only one
+    /// volume leaves the group inconsistent, and restoring all replaces volumes that the request does not name.
+    pub(super) async fn restore_command(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        name: &Name,
+        from: Name,
+        group: Option<bool>,
+    ) -> Result<VolumeCommand> {
+        let (ledger, expected_revision) = (&self.cluster.ledger, write.if_revision);
+        ledger.linearizable().await?;
+        let members = ledger.read(|state| Some(state.volume_by_name(tenant, &from)?.options.snapshot_group.len()));
+        match (group, members) {
+            (Some(true), _) => Ok(group_command(tenant, name, GroupAction::Restore { from, expected_revision })),
+            (None, Some(count @ 2..)) => {
+                Err(Failure::new(codes::INVALID, format!("{from} is part of a group snapshot of {count} volumes"))
+                    .hint("add --group to restore all of them, or --group=false to restore only this one"))
+            }
+            _ => Ok(VolumeCommand::Restore { tenant: tenant.clone(), name: name.clone(), from, expected_revision }),
+        }
+    }
+
+    /// Prepares each member if the request is a group restore. Returns whether a snapshot was on another node.
+    pub(super) async fn prepare_group_restore(&self, write: &Write, request: &GroupCommand) -> Result<bool> {
+        let GroupCommand { tenant, name, action: GroupAction::Restore { from, .. } } = request else {
+            return Ok(false);
+        };
+        let mut needs_transfer = false;
+        for (volume, snapshot) in self.cluster.ledger.read(|state| state.group_restores(tenant, name, from))? {
+            let write = Write { if_revision: write.if_revision.filter(|_| volume == *name), ..write.clone() };
+            needs_transfer |= self.prepare_restore(&write, tenant, &volume, &snapshot).await?;
+        }
+        Ok(needs_transfer)
+    }
+
+    /// The names of the remaining members of a snapshot's group.
+    pub(super) fn snapshot_group_names(&self, snapshot: &VolumeRecord) -> Vec<String> {
+        self.cluster.ledger.read(|state| {
+            let members = snapshot.options.snapshot_group.iter().filter_map(|id| state.volumes.get(id));
+            members.filter(|member| !member.deleted).map(|member| member.name.to_string()).collect()
+        })
+    }
+}

@@ -1,0 +1,57 @@
+//! `snapshot restore --group` and `snapshot delete --group`.
+
+use axum::http::Method;
+use fabric::human;
+use serde_json::json;
+use smartnode_api::types::{Answer, RestoreVolume, Volume};
+use smartnode_settings::error::{CliError, Exit};
+
+use super::destructive::{request_restore, wait_restored};
+use super::path;
+use crate::output;
+use crate::session::Session;
+
+async fn get(session: &mut Session, name: &str) -> Result<Volume, CliError> {
+    Ok(session.client.get::<Answer<Volume>>(&path(session, name)).await?.item)
+}
+
+async fn group_snapshot(session: &mut Session, name: &str) -> Result<Volume, CliError> {
+    let snapshot = get(session, name).await?;
+    if snapshot.snapshot_group.is_empty() {
+        return Err(CliError::new(Exit::Usage, format!("{name} is not a group snapshot")).hint("omit --group"));
+    }
+    Ok(snapshot)
+}
+
+pub async fn restore(session: &mut Session, name: String) -> Result<(), CliError> {
+    let snapshot = group_snapshot(session, &name).await?;
+    let mut volumes = Vec::new();
+    for member in &snapshot.snapshot_group {
+        volumes.extend(get(session, member).await?.snapshot_of);
+    }
+    let (list, age) = (volumes.join(", "), human::age(output::now_ms(), snapshot.created_ms));
+    let cost =
+        format!("snapshot {name} was created {age}; restoring it permanently discards all later writes to {list}");
+    session.confirm_cost(&cost, &format!("Restore volumes {list}"))?;
+    let named = snapshot.snapshot_of.unwrap_or_default();
+    let started = request_restore(session, &named, &RestoreVolume { snapshot: name, group: Some(true) }).await?;
+    for other in volumes.iter().filter(|volume| **volume != named) {
+        let volume = get(session, other).await?;
+        wait_restored(session, volume).await?;
+    }
+    let restored = wait_restored(session, started).await?;
+    output::one(session.global.output, &restored, &named, || format!("{}\n", volumes.join("\n")))
+}
+
+pub async fn delete(session: &mut Session, name: &str) -> Result<(), CliError> {
+    let members = group_snapshot(session, name).await?.snapshot_group;
+    session.confirm(&format!("Delete the snapshots {}", members.join(", ")))?;
+    // The named snapshot is deleted last, so that an interrupted command can be repeated. A key covers one request.
+    let key = session.client.idempotency_key.take();
+    for member in members.iter().filter(|member| *member != name) {
+        session.write_only(Method::DELETE, &path(session, member), &json!({})).await?;
+    }
+    session.client.idempotency_key = key;
+    session.write_only(Method::DELETE, &path(session, name), &json!({})).await?;
+    session.say_done(&format!("deleted the snapshots {}", members.join(", ")))
+}

@@ -1,0 +1,96 @@
+//! Snapshots and backups of all volumes of a placement group at one instant.
+#![expect(clippy::disallowed_methods, reason = "creates and damages the backup directory")]
+
+use std::fs;
+
+use smartnode_tests::machines::owner;
+use smartnode_tests::tenants::words;
+use smartnode_tests::{Cluster, poll};
+
+/// Appends a byte to the log and then to the data, on the first start only.
+const WRITER: &str = "[ -e /wal/n ] || while :; do echo >> /wal/n; echo >> /data/n; sleep 0.002; done; sleep 9999";
+
+/// The number of writes on a machine's idle volumes. Asserts that both are of one instant.
+fn writes(cluster: &Cluster, machine: &str) -> usize {
+    let [wal, data] = ["/wal/n", "/data/n"].map(|path| cluster.exec(0, machine, &["/bin/cat", path]).ok().stdout.len());
+    assert!(data > 0 && (wal == data || wal == data + 1), "{machine}: the log has {wal} writes, the data {data}");
+    data
+}
+
+fn writes_in(cluster: &Cluster, name: &str) -> usize {
+    cluster.create(0, name, &words(&format!("-v {name}:/data:ro -v {name}-wal:/wal:ro")), "sleep 9999");
+    writes(cluster, name)
+}
+
+fn backups_hold_one_instant(cluster: &Cluster, other_node: usize) {
+    let [store, key] = ["store", "key"].map(|name| cluster.path(name).display().to_string());
+    fs::create_dir(&store).unwrap();
+    cluster.say(&format!("volume backups key {key}"));
+    let (backup, from) =
+        (format!("volume backup data --to {store} --key {key}"), format!("--from {store} --key {key}"));
+    let restore = |flags: &str| cluster.cli(0, &words(&format!("volume restore {flags} {from}")));
+    cluster.say(&backup);
+    cluster.say("tenant create acme");
+    restore("data --tenant acme").expect_failure("belong to tenant default");
+    assert!(restore("data --tenant acme --volume data").ok().stderr.contains("of tenant default into tenant acme"));
+    restore("copy --group").expect_failure("no complete group backup");
+
+    cluster.cli(other_node, &words(&format!("{backup} --group"))).ok();
+    cluster.say(&format!("{backup} --group --every 1d --keep 2"));
+    let volume = |name: &str| cluster.get(0, &format!("/v1/tenants/default/volumes/{name}"));
+    poll::until("the scheduled backup is done", || volume("data")?["backups"]["last_ms"].as_u64());
+    restore("newer --volume data --group").ok();
+    cluster.say("volume create taken-wal");
+    restore("taken --volume data --group").expect_failure("taken-wal");
+    assert_eq!(cluster.cli(0, &words("volume inspect taken")).code, 3);
+
+    // As after a crash between the members of the newer backup.
+    let records = fs::read_dir(format!("{store}/{}/backups", volume("wal").unwrap()["id"].as_str().unwrap())).unwrap();
+    fs::remove_file(records.map(|entry| entry.unwrap().path()).max().unwrap()).unwrap();
+    cluster.say(&format!("volume backups prune --keep 1 {from}"));
+    assert!(restore("older --volume data --group").ok().stderr.contains("incomplete group backup"));
+    assert!(writes_in(cluster, "older") <= writes_in(cluster, "newer"));
+}
+
+fn the_console_snapshots_and_restores_the_group(cluster: &Cluster) {
+    let browser = cluster.console(0);
+    let volume =
+        |name: &str| cluster.get(0, &format!("/v1/tenants/default/volumes/{name}")).filter(|it| it["ready"] == true);
+    browser.go("do/snapshot-create/data");
+    browser.fill("Name", "web");
+    browser.ask("document.querySelector('#field-group').click()");
+    browser.sees("--group");
+    browser.press("Take the snapshot");
+    let (before, _) = poll::until("the snapshots are ready", || volume("web").and(volume("wal")));
+    browser.go("do/snapshot-restore-group/data/web");
+    browser.sees("writes to data, wal");
+    browser.fill("Type", "data");
+    browser.press("Restore");
+    poll::until("the other volume is restored", || volume("wal").filter(|wal| wal["epoch"] != before["epoch"]));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_group_is_restored_to_one_instant() {
+    let cluster = Cluster::of(2, "groupsnap");
+    cluster.pack(0);
+    cluster.say("volume create data --size 32MiB");
+    cluster.say("volume create wal --size 32MiB");
+    let node = owner(&cluster.create(0, "db", &words("-v data:/data -v wal:/wal --stop-timeout 1s"), WRITER)).unwrap();
+    poll::until("db writes", || cluster.exec(0, "db", &["/bin/cat", "/data/n"]).stdout.find('\n'));
+    backups_hold_one_instant(&cluster, 1 - node);
+
+    cluster.say("snapshot create data before --group");
+    let expected = writes_in(&cluster, "before");
+    cluster.say("machine delete before --yes --wait");
+    cluster.cli(0, &words("snapshot restore before --group --yes")).expect_failure("machine db uses");
+    cluster.say("machine stop db --wait");
+    cluster.say("machine move db --wait");
+    cluster.cli(0, &words("snapshot restore before --yes")).expect_failure("part of a group snapshot");
+    assert_eq!(cluster.say("snapshot restore before-wal --group --yes").stdout, "data\nwal\n");
+    the_console_snapshots_and_restores_the_group(&cluster);
+    cluster.say("machine start db --wait");
+    assert_eq!(writes(&cluster, "db"), expected);
+    cluster.say("snapshot delete before --group --yes");
+    assert_eq!(cluster.say("snapshot list -o name").stdout, "web\nweb-wal\n");
+}
