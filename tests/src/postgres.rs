@@ -14,13 +14,17 @@ const IMAGE: &str = "postgres";
 
 /// A script that serves the database in `/data` and creates it first if necessary. An unfinished creation is discarded.
 /// Its argument is the directory of the programs. After a crash one sync writes all files to the disk, instead of one
-/// each for 2,000 files.
+/// each for 2,000 files. If `/wal` is mounted, the write-ahead log goes there.
 const SERVE: &str = r#"
     cd /tmp
     as="setpriv --reuid=postgres --regid=postgres --init-groups"
     if [ ! -d /data/db ]; then
         rm -rf /data/new && mkdir -p /data/new && chown postgres /data/new || exit 1
-        $as $1/bin/initdb --pgdata=/data/new --auth=trust --no-locale --encoding=UTF8 || exit 1
+        if [ -d /wal ]; then
+            rm -rf /wal/log && mkdir /wal/log && chown postgres /wal/log || exit 1
+            wal="--waldir=/wal/log --wal-segsize=1"
+        fi
+        $as $1/bin/initdb $wal --pgdata=/data/new --auth=trust --no-locale --encoding=UTF8 || exit 1
         echo "host all all all trust" >> /data/new/pg_hba.conf && mv /data/new /data/db || exit 1
     fi
     exec $as $1/bin/postgres -D /data/db -k /tmp -h '*' -c recovery_init_sync_method=syncfs
@@ -38,7 +42,7 @@ impl Cluster {
     /// When it is not installed, or cannot be packed.
     pub fn pack_postgres(&self, at: usize) {
         assert!(is_installed(), "PostgreSQL 15 is not installed: scripts/setup databases");
-        let own = ["bin/postgres", "bin/initdb", "lib/plpgsql.so", "lib/dict_snowball.so"];
+        let own = ["bin/postgres", "bin/initdb", "lib/plpgsql.so", "lib/dict_snowball.so", "lib/amcheck.so"];
         let own = own.map(|path| format!("{PACKAGE}/{path}"));
         let own: Vec<&str> = own.iter().map(String::as_str).collect();
         let programs = ["/bin/sh", "/bin/mkdir", "/bin/chown", "/bin/mv", "/bin/rm", "/usr/bin/setpriv"];

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::SystemTime;
 
 use serde_json::Value;
-use smartnode_tests::machines::{BEAT, COUNT, owner, pid};
+use smartnode_tests::machines::{BEAT, COUNT, IDLE, owner, pid};
 use smartnode_tests::{Cluster, http, outside, poll};
 
 /// Commits of the releases.
@@ -376,4 +376,47 @@ fn a_cluster_of_release_0_4_is_upgraded_node_by_node() {
     cluster.wait_members(3);
     cluster.wait_tolerance(0);
     upgrade(cluster, 4, None);
+}
+
+/// Appends a line to a file on both volumes of `db`, and waits until their copies have it.
+fn append_and_copy(cluster: &Cluster, at: usize, line: &str) {
+    let script = format!("echo {line} >> /data/lines && echo {line} >> /wal/lines");
+    cluster.exec(at, "db", &["/bin/sh", "-c", &script]).ok();
+    poll::until("one node has both copies", || (cluster.saved(at, "data") == cluster.saved(at, "wal")).then_some(()));
+}
+
+/// Kills the host of `db`, and asserts that both volumes have these lines on the next one, which is returned.
+fn expect_failover(cluster: &mut Cluster, primary: usize, lines: &[&str]) -> usize {
+    cluster.wait_members(3);
+    cluster.wait_tolerance(primary);
+    cluster.kill_host(primary);
+    let (next, _) = cluster.wait_elsewhere(cluster.other_than(&[primary]), "db", primary);
+    let found = cluster.exec(next, "db", &["/bin/cat", "/data/lines", "/wal/lines"]).ok().stdout;
+    assert_eq!(found.lines().collect::<Vec<_>>(), lines.repeat(2));
+    next
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn volume_copies_of_release_0_4_fail_over_during_and_after_an_upgrade() {
+    let (mut cluster, new) = (released_cluster(RELEASE_0_4, "copies4"), smartnode_tests::smartnode());
+    cluster.pack(0);
+    for name in ["data", "wal"] {
+        cluster.cli(0, &["volume", "create", name, "--size", "16MiB", "--copies", "1", "--every", "1s"]).ok();
+    }
+    let flags = ["--network", "none", "--volume", "data:/data", "--volume", "wal:/wal"];
+    let first = owner(&cluster.create(0, "db", &flags, IDLE)).unwrap();
+    append_and_copy(&cluster, first, "old");
+    for at in (0..3).filter(|at| *at != first) {
+        restart_with(&mut cluster, at, &new);
+        cluster.wait_members(3);
+    }
+    let second = expect_failover(&mut cluster, first, &["old"]);
+
+    cluster.lab.host_mut(first).program = new;
+    cluster.start(first);
+    cluster.wait_ready(first);
+    wait_level(&cluster, second);
+    append_and_copy(&cluster, second, "new");
+    expect_failover(&mut cluster, second, &["old", "new"]);
 }

@@ -6,6 +6,7 @@
 mod day;
 mod postgres;
 mod redis;
+mod separate_wal;
 
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;
@@ -132,7 +133,7 @@ fn outlives_moves_and_deaths(tag: &str, database: &dyn Database) {
 #[test]
 #[ignore = "needs root, namespaces and PostgreSQL"]
 fn postgresql_keeps_every_acknowledged_write() {
-    outlives_moves_and_deaths("psql", &postgres::Postgres);
+    outlives_moves_and_deaths("psql", &postgres::POSTGRES);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use smartnode_tests::Reply;
 use smartnode_tests::bucket::{ACCESS, BUCKET, Manner, REGION, Server};
 use smartnode_tests::hosts::SmallDisk;
 
-use super::postgres::Postgres;
+use super::postgres::POSTGRES;
 use super::*;
 
 const DAY: usize = 10;
@@ -84,13 +84,13 @@ fn a_database_goes_on_after_ten_deaths_among_damaged_copies_and_a_node_too_small
     SmallDisk::mount(&small, SMALL_MIB);
     cluster.form();
     cluster.cli(0, &["volume", "create", "data", "--size", "1GiB", "--copies", "2", "--every", "1s"]).ok();
-    Postgres.create(&cluster);
+    POSTGRES.create(&cluster);
     let (mut has, mut size) = (Written::new(), 1024);
     let (server, place) = (bucket(&cluster), format!("s3://{BUCKET}/day"));
     for number in 0..DAY {
         let dead = home(&cluster, 0);
         let at = cluster.other_than(&[dead]);
-        let writing = begin(&cluster, &Postgres, at, number as u32);
+        let writing = begin(&cluster, &POSTGRES, at, number as u32);
         copied(&cluster, at, now_ms());
         let victim = copies(&cluster, at).into_iter().find(|copy| *copy != at);
         let harm = DAMAGES[number % DAMAGES.len()];
@@ -103,7 +103,7 @@ fn a_database_goes_on_after_ten_deaths_among_damaged_copies_and_a_node_too_small
         cluster.kill_host(dead);
         let receipts = writing.join().expect("clients end with their connections");
         let (next, took) = cluster.wait_elsewhere(at, "db", dead);
-        has = expect(&cluster, &Postgres, at, has, &receipts, moment.saturating_sub(GRAIN_MS));
+        has = expect(&cluster, &POSTGRES, at, has, &receipts, moment.saturating_sub(GRAIN_MS));
         assert_ne!(next, 3, "nothing of it fits there");
         eprintln!(
             "death {number}: {harm:?} on {victim:?}, grow ended with {}: on n{} after {took:.1?}",

@@ -8,7 +8,7 @@ use smartnode_tests::Cluster;
 
 use super::{Client, Database, Receipt, Written};
 
-const PORT: u16 = 5432;
+pub const PORT: u16 = 5432;
 /// Each transaction changes an account, and records that as its client's next write.
 const TRANSACTION: &str = "\\set write :write + 1\n\\set account random(1, 100000)\n\\set delta random(-5000, 5000)\nBEGIN;\n\
      UPDATE pgbench_accounts SET abalance = abalance + :delta WHERE aid = :account;\n\
@@ -20,7 +20,14 @@ const WRITTEN: &str = "SELECT run, client, count(*), max(write), \
      (SELECT sum(abalance) FROM pgbench_accounts) = (SELECT sum(delta) FROM written) FROM written GROUP BY run, client";
 
 /// PostgreSQL with pgbench's tables.
-pub struct Postgres;
+pub struct Postgres {
+    /// Additional flags for `machine create`.
+    pub flags: &'static [&'static str],
+    pub transactions_per_second: u32,
+}
+
+/// One volume, and as many writes as copies every second can follow on a small host.
+pub const POSTGRES: Postgres = Postgres { flags: &[], transactions_per_second: 300 };
 
 /// Parses the client's number, its transaction's number, two times, and the time of the answer in seconds and
 /// microseconds.
@@ -50,7 +57,7 @@ fn client(line: &str) -> (Client, u64) {
 impl Database for Postgres {
     fn create(&self, cluster: &Cluster) {
         cluster.pack_postgres(0);
-        cluster.create_postgres(0, "db", PORT, &["--volume", "data:/data"]);
+        cluster.create_postgres(0, "db", PORT, &[&["--volume", "data:/data"], self.flags].concat());
         cluster.fill_postgres(0, PORT, 1);
         cluster.sql(0, PORT, TABLE).expect("a new table");
         std::fs::write(cluster.path("transaction.sql"), TRANSACTION).expect("a file");
@@ -59,8 +66,8 @@ impl Database for Postgres {
     fn write(&self, cluster: &Cluster, at: usize, run: u32) -> JoinHandle<Vec<Receipt>> {
         let prefix = cluster.path(&format!("receipts-{run}"));
         let mut load = cluster.pgbench(at, PORT);
-        // As many writes as copies every second can follow on a small host.
-        load.args(["--no-vacuum", "--client=4", "--rate=300", "--time=120", "--define=write=0"]);
+        load.arg(format!("--rate={}", self.transactions_per_second));
+        load.args(["--no-vacuum", "--client=4", "--time=120", "--define=write=0"]);
         load.arg(format!("--define=run={run}")).arg("--file").arg(cluster.path("transaction.sql"));
         load.arg("--log").arg(format!("--log-prefix={}", prefix.display()));
         let mut load = load.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("pgbench runs");
