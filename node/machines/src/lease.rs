@@ -26,6 +26,10 @@ use tokio::time::Instant;
 /// Pause after a renewal that failed.
 const RETRY: Duration = Duration::from_millis(250);
 
+/// Minimum remaining lease for ending a planned absence. A supervisor that receives a nearly expired deadline has no
+/// time to freeze its machine, and kills it.
+const RETURN_MARGIN: Duration = LEASE_FREEZE_MARGIN.saturating_mul(2);
+
 /// The lease of this node. Clones share it.
 #[derive(Clone)]
 pub struct Lease {
@@ -119,8 +123,15 @@ impl Lease {
                 self.held.send_modify(|lease| lease.granted(renewal.sent, &renewal.grant));
                 // A supervisor that hangs must not keep this node from its next renewal.
                 let lease = self.clone();
-                tokio::spawn(async move { lease.extend_machines().await });
-                LEASE_RENEW
+                let revision = renewal.grant.revision;
+                tokio::spawn(async move {
+                    // A replica that lags behind the grant cannot extend any deadline.
+                    if *lease.cluster.ledger.changed().borrow() < revision {
+                        lease.cluster.caught_up(revision).await;
+                    }
+                    lease.extend_machines().await;
+                });
+                renewal_delay(renewal.sent, self.cluster.clock.boottime())
             }
             Err(error) => {
                 tracing::debug!(reason = %error, "the lease was not renewed");
@@ -226,7 +237,9 @@ impl Lease {
             if machine.lease_deadline.is_none_or(|held| lease.is_some_and(|lease| held <= lease)) {
                 continue;
             }
-            let Some(lease) = lease else { return false };
+            let Some(lease) = lease.filter(|lease| can_return_to(*lease, self.cluster.clock.boottime())) else {
+                return false;
+            };
             if let Err(error) = self.runtime.shorten(machine.id, lease).await {
                 tracing::warn!(machine = %machine.id.short(), reason = %error, "the absence is not ended yet");
                 return false;
@@ -240,4 +253,35 @@ impl Lease {
 
 fn covers(lease: &Holder, now: Duration, view: u64) -> bool {
     lease.may_thaw(now, view, true)
+}
+
+/// Time until the next renewal. The lease counts from the request, so a slow response must not postpone the next one.
+fn renewal_delay(sent: Duration, now: Duration) -> Duration {
+    (sent + LEASE_RENEW).saturating_sub(now)
+}
+
+fn can_return_to(deadline: Duration, now: Duration) -> bool {
+    now + RETURN_MARGIN <= deadline
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::limits::LEASE_TTL;
+
+    use super::*;
+
+    #[test]
+    fn slow_renewals_arrive_before_the_freeze() {
+        for latency in [0, 1_300, 2_200].map(Duration::from_millis) {
+            let second_grant = latency + renewal_delay(Duration::ZERO, latency) + latency;
+            assert!(second_grant < LEASE_TTL - LEASE_FREEZE_MARGIN, "{latency:?}");
+        }
+    }
+
+    #[test]
+    fn an_absence_ends_only_with_a_fresh_lease() {
+        assert!(can_return_to(LEASE_TTL, LEASE_RENEW));
+        assert!(!can_return_to(LEASE_TTL, LEASE_TTL - LEASE_FREEZE_MARGIN));
+        assert!(!can_return_to(LEASE_TTL, LEASE_TTL * 2));
+    }
 }
