@@ -3,10 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use fabric::human;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{Beginning, MachineRecord, MachineSpec, VolumeRecord};
 use fabric::rpc::Refusal;
 use smartnode_member::cluster::Cluster;
+use smartnode_member::cold_start::{GRACE, is_booting};
 use smartnode_member::owners::{Owner, owners};
 use smartnode_member::schedule::{Inventory, obstacle};
 
@@ -25,6 +27,11 @@ pub fn having(cluster: &Cluster, record: &MachineRecord, inventory: &Inventory) 
     having_or(cluster, record, inventory, |_, _| false)
 }
 
+/// The nodes that may still be booting after a cold start.
+fn booting(cluster: &Cluster, owners: &BTreeMap<NodeId, Owner>) -> BTreeSet<NodeId> {
+    owners.keys().copied().filter(|node| is_booting(cluster, *node)).collect()
+}
+
 /// As [`having`]; `follows(home, node)` tells whether a node may stand in for a home that is up.
 fn having_or(
     cluster: &Cluster,
@@ -36,7 +43,8 @@ fn having_or(
         return inventory.clone();
     }
     let owners = owners(cluster);
-    let is_gone = |node| owners.get(&node).is_none_or(|owner| *owner == Owner::Dead);
+    let booting = booting(cluster, &owners);
+    let is_gone = |node| owners.get(&node).is_none_or(|owner| *owner == Owner::Dead) && !booting.contains(&node);
     cluster.ledger.read(|state| {
         let company = state.placed_with(record);
         let has_all = |node: NodeId| company.lacks(node, |home| is_gone(home) || follows(home, node)).is_none();
@@ -80,11 +88,19 @@ fn is_equal(seen: &BTreeMap<NodeId, Vec<VolumeSeen>>, volume: VolumeId, (home, c
 /// volumes.
 pub fn waits_for(cluster: &Cluster, record: &MachineRecord, near: &Inventory) -> Option<String> {
     let owners = owners(cluster);
+    let booting = booting(cluster, &owners);
     let is_up = |node: &NodeId| matches!(owners.get(node), Some(Owner::Alive | Owner::Excused));
     cluster.ledger.read(|state| {
         let company = state.placed_with(record);
         // The ledger's message, which names the home of a volume.
         let bound = company.lacks(NodeId::default(), |_| true)?;
+        let is_delayed = company.volumes().filter_map(|volume| volume.home).any(|home| booting.contains(&home.node));
+        if is_delayed && state.copied_to(record).iter().any(|node| company.lacks(*node, |_| true).is_none()) {
+            return Some(format!(
+                "{bound}; failover is delayed for up to {} after a cluster restart",
+                human::duration(GRACE)
+            ));
+        }
         let names: Vec<String> = company.volumes().map(|volume| volume.name.to_string()).collect();
         if let Some(words) = told(&names, &company.spec(), near) {
             let holder = state.holder(record).filter(|_| record.placement.is_none());
