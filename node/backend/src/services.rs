@@ -15,8 +15,9 @@ use smartnode_api::failure::Failure;
 use smartnode_api::types::{MachineState, ServiceMachine, ServiceMetric, ServiceView, decimal};
 use smartnode_machines::observed::observe;
 use smartnode_settings::due;
+use smartnode_tend::services::driver::blocked_replacements;
 use smartnode_tend::services::metric::Told;
-use smartnode_tend::services::{Condition, judge, places};
+use smartnode_tend::services::{Condition, every_node_count, judge};
 
 use super::{NodeBackend, views};
 
@@ -39,7 +40,10 @@ impl NodeBackend {
         (found.statuses, found.unreachable)
     }
 
-    fn service_view(&self, record: ServiceRecord, statuses: &BTreeMap<MachineId, MachineStatus>) -> ServiceView {
+    fn service_view(&self, mut record: ServiceRecord, statuses: &BTreeMap<MachineId, MachineStatus>) -> ServiceView {
+        if let Some(refusal) = blocked_replacements(&self.cluster, &record).into_values().next() {
+            record.waiting.get_or_insert(refusal.message);
+        }
         let now_ms = self.cluster.ledger.time().as_millis() as u64;
         self.cluster.ledger.read(|state| {
             let nodes: BTreeMap<_, _> = state.nodes.iter().map(|(id, node)| (*id, node.name.clone())).collect();
@@ -70,7 +74,7 @@ impl NodeBackend {
             machines.sort_by(|one, other| (one.name.len(), &one.name).cmp(&(other.name.len(), &other.name)));
             let wanted = match (&record.spec.job, record.spec.every_node) {
                 (Some(_), _) => record.runs.iter().filter(|run| run.ended_ms.is_none()).count() as u32,
-                (None, true) => places(state, now_ms).values().filter(|place| place.open).count() as u32,
+                (None, true) => every_node_count(state, &record, now_ms) as u32,
                 (None, false) => record.replicas(),
             };
             let image_reference = views::image_reference(state, &record.tenant, &record.spec.machine.image);
@@ -100,18 +104,19 @@ impl ServiceBackend for NodeBackend {
         let machine = self.with_default_network(write, tenant, &spec.machine).await?;
         let order = ServiceOrder { spec: ServiceSpec { machine, ..spec }, pull: false };
         let ask = Box::new(ServiceAsk::Create(Box::new(order.clone())));
-        self.write(write, Command::Service { tenant: tenant.clone(), name: name.clone(), ask }).await?;
+        let outcome = self.write(write, Command::Service { tenant: tenant.clone(), name: name.clone(), ask }).await?;
         let record = self.service_record(tenant, name).unwrap_or_else(|_| {
             // After a dry run the ledger has no record of the service.
             let image = self.digest_of(tenant, &order.spec.machine.image);
             ServiceRecord::new((tenant.clone(), name.clone()), order.spec, image, self.cluster.now_ms())
         });
-        Ok(self.service_view(record, &BTreeMap::new()))
+        Ok(self.service_view(self.cluster.ledger.as_written(&outcome, record), &BTreeMap::new()))
     }
 
     async fn list_services(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<ServiceView>> {
         self.fresh(read).await?;
         self.check_tenant(tenant)?;
+        let age = self.read_age();
         let records: Vec<ServiceRecord> = self.cluster.ledger.read(|state| {
             let wanted = |service: &&ServiceRecord| {
                 query.is_ahead(service.name.as_str()) && query.takes(&service.spec.machine.labels)
@@ -120,14 +125,15 @@ impl ServiceBackend for NodeBackend {
         });
         let (statuses, unreachable) = self.statuses_of(&records).await;
         let views = records.into_iter().map(|record| (record.name.to_string(), self.service_view(record, &statuses)));
-        Ok(Page { unreachable, ..self.page(query, views) })
+        Ok(Page { unreachable, staleness_ms: age.ms(), ..self.page(query, views) })
     }
 
     async fn service(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<ServiceView>> {
         self.fresh(read).await?;
         let record = self.service_record(tenant, name)?;
+        let age = self.read_age();
         let (statuses, unreachable) = self.statuses_of(std::slice::from_ref(&record)).await;
-        Ok(One { unreachable, ..self.one(self.service_view(record, &statuses)) })
+        Ok(One { unreachable, staleness_ms: age.ms(), ..self.one(self.service_view(record, &statuses)) })
     }
 
     async fn change_service(
@@ -139,12 +145,16 @@ impl ServiceBackend for NodeBackend {
     ) -> Result<ServiceView> {
         let mut record = self.service_record(tenant, name)?;
         if let ServiceChange::Spec(order) = &mut change {
+            let (before, after) = (&record.spec.machine, &order.spec.machine);
+            if (order.pull || after.image != before.image) && self.digest_of(tenant, &after.image) != record.image {
+                super::guest_image::check_new_image("service", name.as_str(), before, after)?;
+            }
             check_times(&order.spec)?;
             order.spec.machine = self.with_default_network(write, tenant, &order.spec.machine).await?;
         }
         let ask = ServiceAsk::Change { change: change.clone(), expected_revision: write.if_revision };
         let command = Command::Service { tenant: tenant.clone(), name: name.clone(), ask: Box::new(ask) };
-        self.write(write, command).await?;
+        let outcome = self.write(write, command).await?;
         match change {
             // After a dry run the ledger still has the old spec.
             ServiceChange::Spec(order) if write.dry_run => {
@@ -153,7 +163,7 @@ impl ServiceBackend for NodeBackend {
                 }
                 record.spec = order.spec;
             }
-            _ => record = self.service_record(tenant, name).unwrap_or(record),
+            _ => record = self.cluster.ledger.as_written(&outcome, self.service_record(tenant, name).unwrap_or(record)),
         }
         Ok(self.service_view(record, &BTreeMap::new()))
     }

@@ -17,6 +17,7 @@ use fabric::model::{
 use fabric::rpc::Refusal;
 
 use super::State;
+use super::eligibility::ELIGIBILITY_LEVEL;
 use crate::codes;
 
 /// From this feature level on, several machines can write to one volume.
@@ -25,7 +26,9 @@ const GROUPS_LEVEL: u32 = 4;
 /// The nodes besides its home that have a volume's present content, or the content with which its epoch begins.
 pub(super) fn good_copies(volume: &VolumeRecord, home: VolumeHome) -> impl Iterator<Item = NodeId> + '_ {
     let is_good = move |copy: &&VolumeCopy| {
-        copy.epoch == home.epoch || (!home.settled && home.begins == Beginning::Epoch(copy.epoch))
+        // Copies that are recorded during a restore hold the previous content, to which a failover falls back.
+        let is_fallback = matches!(home.begins, Beginning::Volume(_));
+        copy.epoch == home.epoch || (!home.settled && (is_fallback || home.begins == Beginning::Epoch(copy.epoch)))
     };
     volume.copies.iter().filter(is_good).map(|copy| copy.node).chain(home.from)
 }
@@ -122,12 +125,25 @@ impl<'a> Company<'a> {
             !needed.is_at(node, gone)
         };
         let lacks_volume = || {
-            let volume = self.volumes.iter().find(is_lacking)?.volume;
-            Some(self.state.whereabouts(volume, volume.home?))
+            let mut lacking = self.volumes.iter().filter(is_lacking).map(|needed| needed.volume);
+            let unprotected = lacking.clone().find(|volume| self.prevents_failover(volume));
+            let volume = unprotected.or_else(|| lacking.next())?;
+            let location = self.state.whereabouts(volume, volume.home?);
+            Some(match unprotected {
+                Some(_) if !volume.home?.lost => format!("{location}; {} has no copy", volume.name),
+                _ => location,
+            })
         };
         let folder = self.machines.iter().find_map(|machine| self.state.lacks_folder(machine, node));
         let words = folder.or_else(lacks_volume)?;
         Some(if self.machines.len() > 1 { words.replacen("its volume", "the volume", 1) } else { words })
+    }
+
+    /// Whether a volume has no copy although another volume of these machines has one.
+    fn prevents_failover(&self, volume: &VolumeRecord) -> bool {
+        let is_copied =
+            |volume: &VolumeRecord| volume.home.is_some_and(|home| good_copies(volume, home).next().is_some());
+        self.state.settings.feature_level >= ELIGIBILITY_LEVEL && !is_copied(volume) && self.volumes().any(is_copied)
     }
 
     /// Whether a node that is not the home of a volume has it all the same: as a copy of what its home has lost.

@@ -14,7 +14,7 @@ use fabric::model::{Desired, MachineRecord, NodeRecord, Placement, PreviousV1 as
 use fabric::rpc::Refusal;
 
 use super::cluster::millis;
-use super::{Company, State, clip, words};
+use super::{Company, Ineligible, Purpose, State, clip, words};
 use crate::codes;
 use crate::command::{Outcome, PlaceItem, PlaceResult};
 use crate::limits::{BACK_OFF_MAX, REASON_BYTES_MAX};
@@ -233,16 +233,16 @@ impl State {
     fn check_fit(&self, company: &Company<'_>, node: NodeId) -> Result<(), Unfit> {
         let record = self.check_present(node)?;
         let barred = |why: &str| Err(Unfit::Barred(format!("{} {why}", record.name)));
-        if record.draining {
-            return barred("is draining");
-        }
-        if record.cordoned {
-            return barred("is cordoned");
+        // Machines that share volumes belong to one tenant.
+        let purpose = Purpose::Placement { now_ms: self.now_ms() };
+        let eligibility = self.eligibility(node, &company.machines()[0].tenant, purpose);
+        if let Err(reason @ (Ineligible::Draining | Ineligible::Cordoned)) = eligibility {
+            return barred(&reason.to_string());
         }
         if company.machines().iter().any(|machine| machine.spec.pinned.is_some_and(|pinned| pinned != node)) {
             return barred("is not the node that it is pinned to");
         }
-        if company.machines().iter().any(|machine| !self.is_for(node, &machine.tenant)) {
+        if eligibility.is_err_and(|reason| reason != Ineligible::NoCapacity) {
             return barred("is not for the machines of this tenant");
         }
         self.check_room(company, node)

@@ -7,6 +7,7 @@
 //! same name.
 
 mod addresses;
+mod replacing;
 mod tending;
 
 use std::collections::BTreeSet;
@@ -222,6 +223,7 @@ impl State {
         if changed == *service {
             return Ok(Outcome::Done { revision: service.revision });
         }
+        self.check_replacements(service, &changed)?;
         let revision = self.revision();
         changed = self.with_addresses(changed);
         changed.revision = revision;

@@ -7,14 +7,14 @@ use std::time::Duration;
 use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, Role, SERVICE_LABEL};
-use fabric::wire;
+use fabric::{codes, wire};
 use smartnode_member::cluster::pause;
 use smartnode_runtime::log::{Line, Selection};
 use smartnode_storage::logs::{KeptLineV1, LogChunkV1};
 use smartnode_storage::stream::blocking;
 use tokio::time::timeout;
 
-use super::keep::{KEEP_LOGS, KeepLogsV1, keep, retention};
+use super::keep::{KEEP_LOGS, KeepLogsV1, check_keeper, keep, retention};
 use super::state::Followed;
 use crate::context::Context;
 
@@ -83,29 +83,44 @@ async fn collect(context: &Context, machine: MachineId, is_last: bool) {
     }
 }
 
-/// The voters that are alive, in an order of the tenant's own, so that tenants spread over them.
+/// Voters, then standbys. Each tenant has its own order, so that tenants spread over them.
 fn keepers(context: &Context, tenant: &Name) -> Vec<NodeId> {
-    let (cluster, alive) = (&context.cluster, context.cluster.membership.active());
-    let mut voters = cluster.ledger.status().voters;
-    voters.retain(|voter| *voter == cluster.me || alive.contains_key(voter));
-    voters.sort_by_cached_key(|voter| Digest::of(&[&voter.0, tenant.as_str().as_bytes()].concat()));
-    voters
+    let status = context.cluster.ledger.status();
+    let mut nodes = [&status.voters[..], &status.standbys].concat();
+    nodes.sort_by_cached_key(|node| {
+        (!status.voters.contains(node), Digest::of(&[&node.0, tenant.as_str().as_bytes()].concat()))
+    });
+    nodes
 }
 
-/// Gives lines to their keepers. Returns whether any has them.
+/// Sends lines to eligible nodes. Returns false if the delivery must be retried.
 async fn deliver(context: &Context, mut ask: KeepLogsV1) -> bool {
-    let mut copies = 0;
-    for voter in keepers(context, &ask.tenant) {
+    let (cluster, alive) = (&context.cluster, context.cluster.membership.active());
+    let nodes = keepers(context, &ask.tenant);
+    let (mut copies, mut ineligible) = (0, 0);
+    for &node in &nodes {
         ask.chunks.iter_mut().for_each(|chunk| chunk.forwards = copies == 0);
-        copies += usize::from(match voter == context.cluster.me {
-            true => keep(context, None, ask.clone()).await.is_ok(),
-            false => context.cluster.call(voter, KEEP_LOGS, wire::encode(&ask), CALL_TIMEOUT).await.is_ok(),
-        });
+        // The receiver checks again, since workers have no records of dedicated nodes.
+        let result = match check_keeper(context, node, &ask.tenant) {
+            Ok(()) if node == cluster.me => keep(context, None, ask.clone()).await,
+            Ok(()) if !alive.contains_key(&node) => continue,
+            Ok(()) => cluster.call(node, KEEP_LOGS, wire::encode(&ask), CALL_TIMEOUT).await.map(drop),
+            refused => refused,
+        };
+        copies += usize::from(result.is_ok());
+        ineligible += usize::from(result.is_err_and(|refusal| refusal.code == codes::NO_NODE));
         if copies == COPIES {
             break;
         }
     }
-    copies > 0
+    if ineligible == 0 || ineligible < nodes.len() {
+        return copies > 0;
+    }
+    // Retrying would block other tenants' lines. This node already has the machine's log, so it may retain them.
+    if let Err(refusal) = keep(context, None, ask).await {
+        tracing::debug!(reason = %refusal, "failed to retain logs: all voters are dedicated to other tenants");
+    }
+    true
 }
 
 /// Empties the outbox, as far as voters take it. Chunks leave it after they were taken.

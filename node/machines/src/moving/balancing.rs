@@ -13,7 +13,7 @@ use fabric::membership;
 use fabric::model::{MachineRecord, NodeRecord, RaftRole};
 use fabric::rpc::Refusal;
 use raft_store::command::{Command, SettingAsk};
-use raft_store::state::State;
+use raft_store::state::{Purpose, State};
 use smartnode_api::types::Balancing;
 use smartnode_member::cluster::{Cluster, until};
 use smartnode_member::owners::is_absent;
@@ -32,7 +32,9 @@ const LOOK_MIN: Duration = Duration::from_secs(1);
 const LOOK_MAX: Duration = Duration::from_secs(60);
 
 /// Plans the moves that balance the nodes, by the guarantees in the ledger and the usage that owners report; also gives
-/// the present loads of the nodes. Machines for which `stay` is true do not move.
+/// the node loads of the first uneven pool. Machines for which `stay` is true do not move.
+///
+/// The shared nodes and each tenant's dedicated nodes are separate pools, since no machine can move between them.
 pub async fn plan(
     context: &Context,
     stay: impl Fn(&State, MachineId) -> bool,
@@ -42,28 +44,46 @@ pub async fn plan(
         state.machines.values().filter(|record| record.placement.is_some()).cloned().collect()
     };
     let records = cluster.ledger.read(placed);
-    let Some(any) = records.first() else { return (Vec::new(), BTreeMap::new()) };
     let statuses = observe(cluster, &context.hosting, &records).await.statuses;
-    let (inventory, now_ms) = (cluster.inventory(any), cluster.now_ms());
+    let now_ms = cluster.now_ms();
+    // One machine per pool, whose inventory lists that pool's nodes as open.
+    let pools: BTreeMap<_, &MachineRecord> = cluster.ledger.read(|state| {
+        let members = records.iter().filter(|record| is_in_pool(state, record));
+        members.filter_map(|record| Some((state.dedicated_to(record.placement?.node).cloned(), record))).collect()
+    });
     let weights: Vec<Weight> = cluster.ledger.read(|state| {
         let weigh = |record: &MachineRecord| {
             let weight = Weight::of(record, statuses.get(&record.id), now_ms)?;
             // A machine whose volume another machine uses cannot move: it would be planned again and again, and refused
             // each time.
             let is_held = state.check_travel(record, NodeId::default()).is_err();
-            Some(Weight { fixed: weight.fixed || is_held || stay(state, record.id), ..weight })
+            Some(Weight {
+                fixed: weight.fixed || is_held || !is_in_pool(state, record) || stay(state, record.id),
+                ..weight
+            })
         };
         let parties = many::parties(state, records.iter());
         parties.iter().filter_map(|party| balance::together(party.iter().filter_map(&weigh))).collect()
     });
-    let steps = balance::balance(&inventory, &weights);
+    let (mut steps, mut loads) = (Vec::new(), BTreeMap::new());
+    for inventory in pools.into_values().map(|member| cluster.inventory(member)) {
+        if steps.is_empty() {
+            loads = balance::loads(&inventory, &weights);
+        }
+        steps.extend(balance::balance(&inventory, &weights));
+    }
     let mut records: BTreeMap<MachineId, MachineRecord> =
         records.into_iter().map(|record| (record.id, record)).collect();
     let leaving = steps.into_iter().filter_map(|step| {
         let record = records.remove(&step.machine)?;
         Some(Leaving { record, from: step.from, to: Some(step.to) })
     });
-    (leaving.collect(), balance::loads(&inventory, &weights))
+    (leaving.collect(), loads)
+}
+
+/// Whether a machine is in its tenant's pool. A machine that was placed before a dedication may not be.
+fn is_in_pool(state: &State, machine: &MachineRecord) -> bool {
+    machine.placement.is_some_and(|at| state.eligibility(at.node, &machine.tenant, Purpose::Primary).is_ok())
 }
 
 /// Balances the nodes while operators have enabled that, and this node is the leader. Returns when the node stops.

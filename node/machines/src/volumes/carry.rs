@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::VolumeRecord;
+use fabric::model::{Role, VolumeRecord};
 use fabric::rpc::{Kind, Refusal};
 use fabric::transport::{Class, StreamRequest};
 use fabric::{records, wire};
@@ -86,6 +86,9 @@ pub async fn carry(context: &Arc<Context>, volume: &VolumeRecord, to: NodeId) ->
     let ask = CarryAskV1 { volume: volume.id, epoch: home.epoch, to };
     // Checked now, and not only after everything was sent.
     cluster.ledger.read(|state| state.check_level(&rehome(ask)))?;
+    if cluster.role == Role::Voter {
+        cluster.ledger.read(|state| state.check_volume_node(&volume.tenant, to))?;
+    }
     if home.node == cluster.me {
         from_here(context, ask).await?;
     } else {

@@ -5,20 +5,23 @@
 //! as it wants copies.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::ids::{NodeId, VolumeId};
 use fabric::membership::State::Alive;
-use fabric::model::{MachineRecord, Role, VolumeRecord};
+use fabric::model::{MachineRecord, RaftRole, Role, VolumeRecord};
 use fabric::rpc::{Kind, Refusal};
 use fabric::{records, wire};
 use raft_store::limits::feature_level_of;
-use raft_store::state::State;
+use raft_store::state::{Purpose, State};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_member::address::says_unreached;
 use smartnode_member::cluster::Cluster;
+use smartnode_member::owners::is_absent;
 use smartnode_member::room;
 use smartnode_member::schedule::inventory::image_room;
+
+use super::following::{NODE_DOWN, patience_ms};
 
 /// Ask a voter which nodes are to have copies of a volume: a worker does not know the other nodes.
 pub const HOLDERS: Kind = 348;
@@ -53,6 +56,19 @@ const UNFIT_LEVEL: u32 = 4;
 /// Most volumes that are searched for those that are used together.
 const TOGETHER_MAX: usize = 256;
 
+/// The value of a copy on a node, best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Suitability {
+    /// The volume's machines can fail over to the node.
+    Failover,
+    /// The node is in the tenant's pool, but is cordoned, is too small or lacks a hypervisor.
+    Restricted,
+    /// The node is shared and the tenant has dedicated nodes. The copy only preserves the data.
+    Fallback,
+    /// The node is dedicated to another tenant. An existing copy stays only until it can be replaced.
+    Forbidden,
+}
+
 /// A node that could have a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CopyCandidate {
@@ -60,6 +76,8 @@ pub struct CopyCandidate {
     pub id: NodeId,
     /// Failure domain.
     pub zone: String,
+    /// Whether a failover could use the copy.
+    pub suitability: Suitability,
     /// It can take no new copy, and no machine can continue there: its disk is nearly full, no node can connect to it,
     /// or its version is older than the cluster's feature level.
     pub full: bool,
@@ -76,6 +94,8 @@ pub struct CopyCandidate {
 /// machines can start, and to zones with the fewest other copies. Of equal nodes, the last home comes first, since its
 /// copy is complete soonest. A node that is full or unfit keeps its copies only while no other one can have them. Each
 /// group of volumes has its own order of nodes, so that copies spread evenly.
+///
+/// Suitability outranks existing copies, so a copy that no failover could use moves to an eligible node.
 pub fn choose(together: &[VolumeRecord], mut places: Vec<CopyCandidate>) -> Vec<NodeId> {
     let Some((volume, home)) = together.first().and_then(|volume| Some((volume, volume.home?))) else {
         return Vec::new();
@@ -85,7 +105,7 @@ pub fn choose(together: &[VolumeRecord], mut places: Vec<CopyCandidate>) -> Vec<
         let there = together.iter().filter(|volume| volume.copies.iter().any(|copy| copy.node == place.id));
         there.map(|volume| volume.size_bytes).sum()
     };
-    let is_poor = |place: &CopyCandidate| place.full || place.unfit;
+    let is_poor = |place: &CopyCandidate| place.full || place.unfit || place.suitability == Suitability::Forbidden;
     let mut zones: Vec<String> =
         places.iter().filter(|place| place.id == home.node).map(|place| place.zone.clone()).collect();
     places.retain(|place| place.id != home.node && (copied(place) > 0 || !is_poor(place)));
@@ -94,7 +114,7 @@ pub fn choose(together: &[VolumeRecord], mut places: Vec<CopyCandidate>) -> Vec<
         let rank = |place: &CopyCandidate| {
             let near = zones.iter().filter(|zone| **zone == place.zone).count();
             let order = *blake3::Hasher::new().update(&group.0).update(&place.id.0).finalize().as_bytes();
-            (is_poor(place), Reverse(copied(place)), place.cramped, near, !place.left, order)
+            (is_poor(place), place.suitability, Reverse(copied(place)), place.cramped, near, !place.left, order)
         };
         let best = places.iter().enumerate().min_by_key(|(_, place)| rank(place)).map(|(at, _)| at);
         let Some(place) = best.map(|at| places.swap_remove(at)) else { break };
@@ -134,41 +154,93 @@ pub fn together(state: &State, volume: &VolumeRecord) -> Vec<VolumeRecord> {
 /// The nodes that are to have copies of a volume. `unfit` are those on which a copy does not keep up.
 ///
 /// # Errors
-/// On a worker when no voter answers.
+/// On a worker or spare when no voter answers.
 pub async fn of(cluster: &Cluster, volume: &VolumeRecord, unfit: BTreeSet<NodeId>) -> Result<Vec<NodeId>, Refusal> {
     if volume.copies_wanted == 0 {
         return Ok(Vec::new());
     }
-    if cluster.role == Role::Worker {
+    // A spare's replica may lack recent cordons and dedications.
+    if cluster.role == Role::Worker || cluster.ledger.status().part == RaftRole::Spare {
         let question = match cluster.ledger.read(|state| state.settings.feature_level >= UNFIT_LEVEL) {
             true => wire::encode(&HoldersAskV2 { volume: volume.id, unfit: unfit.into_iter().collect() }),
             false => wire::encode(&HoldersAskV1 { volume: volume.id }),
         };
         return Ok(cluster.ask_voters::<HoldersAnswerV1>(HOLDERS, question).await?.nodes);
     }
-    let together = cluster.ledger.read(|state| together(state, volume));
-    let places = places(cluster, &together, &unfit);
-    Ok(choose(&together, places))
+    Ok(choose_locally(cluster, volume, &unfit))
 }
 
-/// The candidates: nodes that run machines, are alive and are not drained. Workers are left out, since they do not see
-/// volumes of other nodes.
+/// Like [`of`], but always decides from this node's ledger replica.
+pub fn choose_locally(cluster: &Cluster, volume: &VolumeRecord, unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    let together = cluster.ledger.read(|state| together(state, volume));
+    choose(&together, places(cluster, &together, unfit))
+}
+
+/// Whether a copy should move now, rather than at the next interval, which may be a day away.
+pub(super) fn has_ineligible_copy(state: &State, volume: &VolumeRecord) -> bool {
+    let mut known = volume.copies.iter().filter(|copy| state.nodes.contains_key(&copy.node));
+    known.any(|copy| state.eligibility(copy.node, &volume.tenant, Purpose::Failover).is_err())
+}
+
+/// Milliseconds since a node became suspect or down; `None` while it is alive.
+fn downtime_ms(cluster: &Cluster, node: NodeId) -> Option<u64> {
+    match cluster.membership.members().borrow().get(&node) {
+        _ if node == cluster.me => None,
+        Some(member) => (member.state != Alive).then(|| cluster.now_ms().abs_diff(member.since_ms)),
+        None => Some(cluster.started.elapsed().as_millis() as u64),
+    }
+}
+
+/// Fails at once for a node that is down, so that its copy does not delay updates of the other copies.
+pub(super) fn check_up(cluster: &Cluster, node: NodeId) -> Result<(), Refusal> {
+    match cluster.membership.active().contains_key(&node) {
+        true => Ok(()),
+        false => Err(Refusal::new(NODE_DOWN, "the node is down")),
+    }
+}
+
+/// Whether an unreachable node keeps its copies, since catching up is far cheaper than a full transfer.
+fn keeps_copies(together: &[VolumeRecord], node: NodeId, downtime_ms: u64, is_announced: bool) -> bool {
+    let has_copy = together.iter().flat_map(|volume| &volume.copies).any(|copy| copy.node == node);
+    has_copy && (is_announced || together.iter().all(|volume| downtime_ms < patience_ms(volume.every_ms)))
+}
+
+/// The candidates: nodes that run machines, are not draining, and are alive or only briefly absent. Workers are
+/// excluded, since they do not see volumes of other nodes.
 fn places(cluster: &Cluster, together: &[VolumeRecord], unfit: &BTreeSet<NodeId>) -> Vec<CopyCandidate> {
-    let (members, gossiped) = (cluster.membership.members(), cluster.gossiped());
-    let alive: BTreeSet<NodeId> =
-        members.borrow().iter().filter(|(_, member)| member.state == Alive).map(|(node, _)| *node).collect();
+    let Some(first) = together.iter().min_by_key(|volume| volume.id) else { return Vec::new() };
+    let (gossiped, supplements) = (cluster.gossiped(), cluster.gossip.supplements());
+    let now_ms = cluster.ledger.time().as_millis() as u64;
+    let nodes: Vec<NodeId> = cluster.ledger.read(|state| state.nodes.keys().copied().collect());
+    let down: BTreeMap<NodeId, u64> =
+        nodes.into_iter().filter_map(|node| Some((node, downtime_ms(cluster, node)?))).collect();
     cluster.ledger.read(|state| {
         let needed = state.settings.feature_level;
         let users: Vec<&MachineRecord> = together.iter().flat_map(|volume| state.users_of(volume)).collect();
         let left: BTreeSet<&str> =
             users.iter().filter_map(|user| Some(user.spec.options.history.moves.last()?.from.as_str())).collect();
         let able = state.nodes.values().filter(|node| {
-            let is_there = node.id == cluster.me || alive.contains(&node.id);
+            let is_there =
+                down.get(&node.id).is_none_or(|ms| keeps_copies(together, node.id, *ms, is_absent(node, now_ms)));
             is_there && node.role == Role::Voter && node.capacity.memory_bytes > 0 && !node.draining
         });
+        let check = state.failover_check(first);
+        let suitability = |node| {
+            let allows = |purpose| state.eligibility(node, &first.tenant, purpose).is_ok();
+            let lacks_hypervisor = supplements.host(node).is_some_and(|host| {
+                users.iter().any(|user| user.spec.options.lacks(host.hypervisor.as_ref()).is_some())
+            });
+            match check(node) {
+                Ok(()) if !lacks_hypervisor => Suitability::Failover,
+                _ if allows(Purpose::Primary) => Suitability::Restricted,
+                _ if allows(Purpose::Storage) => Suitability::Fallback,
+                _ => Suitability::Forbidden,
+            }
+        };
         let place = able.map(|node| CopyCandidate {
             id: node.id,
             zone: node.zone.clone(),
+            suitability: suitability(node.id),
             full: gossiped.get(&node.id).is_some_and(|said| {
                 let level = feature_level_of(&said.version);
                 room::says_full(said) || says_unreached(said) || level.is_some_and(|level| level < needed)
@@ -195,6 +267,7 @@ mod tests {
         CopyCandidate {
             id: NodeId([number; 32]),
             zone: zone.to_owned(),
+            suitability: Suitability::Failover,
             full: false,
             unfit: false,
             cramped: false,
@@ -256,6 +329,24 @@ mod tests {
         assert_eq!(taking_part(&volume(1, &[2]), &[good], &BTreeSet::new()), [good, bad], "it follows until then");
         assert_eq!(taking_part(&volume(1, &[2]), &[good], &[bad].into()), [good]);
         assert_eq!(taking_part(&volume(1, &[2, 3]), &[good], &BTreeSet::new()), [good]);
+    }
+
+    #[test]
+    fn unusable_copies_move_to_an_eligible_node_if_there_is_one() {
+        for suitability in [Suitability::Restricted, Suitability::Fallback, Suitability::Forbidden] {
+            let nodes = [place(1, "a"), CopyCandidate { suitability, ..place(2, "b") }, place(3, "a")];
+            assert_eq!(choose(&[volume(1, &[2])], nodes.to_vec()), [nodes[2].id]);
+            assert_eq!(choose(&[volume(1, &[2])], nodes[..2].to_vec()), [nodes[1].id]);
+            let new = choose(&[volume(1, &[])], nodes[..2].to_vec());
+            assert_eq!(new.is_empty(), suitability == Suitability::Forbidden);
+        }
+    }
+
+    #[test]
+    fn copies_outlast_short_and_announced_absences() {
+        let keeps = |node, ms, is_announced| keeps_copies(&[volume(1, &[2])], NodeId([node; 32]), ms, is_announced);
+        assert!(keeps(2, 49_999, false) && keeps(2, 600_000, true));
+        assert!(!keeps(2, 50_000, false) && !keeps(3, 0, true));
     }
 
     #[test]

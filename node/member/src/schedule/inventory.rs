@@ -3,12 +3,11 @@
 use fabric::membership::State as MemberState;
 use fabric::model::{MachineRecord, NodeRecord, NodeState};
 use raft_store::limits::feature_level_of;
-use raft_store::state::State;
+use raft_store::state::{Ineligible, Purpose, State};
 
 use super::{Candidate, ImageRoom, Inventory, count_zones};
 use crate::address::says_unreached;
 use crate::cluster::{Cluster, IMAGES_TOLD_MAX};
-use crate::owners::is_absent;
 use crate::room;
 
 /// Whether a node has space for the image of a machine, by what it gossips.
@@ -35,6 +34,7 @@ impl Cluster {
                 let alive =
                     record.id == self.me || members.get(&record.id).is_some_and(|m| m.state == MemberState::Alive);
                 let gossip = gossiped.get(&record.id);
+                let eligibility = state.eligibility(record.id, &machine.tenant, Purpose::Placement { now_ms });
                 let sibling = |other: &&MachineRecord| {
                     other.id != machine.id
                         && other.tenant == machine.tenant
@@ -49,10 +49,8 @@ impl Cluster {
                     free: state.free(record.id),
                     alive,
                     full: gossip.is_some_and(|said| room::says_full(said)),
-                    closed: record.cordoned
-                        || record.draining
-                        || !state.is_for(record.id, &machine.tenant)
-                        || is_absent(record, now_ms)
+                    // The scheduler reports missing capacity separately.
+                    closed: eligibility.is_err_and(|reason| reason != Ineligible::NoCapacity)
                         || gossip.is_some_and(|said| says_unreached(said)),
                     outdated: gossip
                         .and_then(|said| feature_level_of(&said.version))

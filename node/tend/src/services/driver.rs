@@ -10,13 +10,15 @@ use std::time::Duration;
 use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::limits::SWEEP;
 use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, Name, RolloutState, ServiceRecord};
+use fabric::rpc::Refusal;
 use raft_store::codes;
 use raft_store::command::{Command, ServiceAsk, ServiceStep, ServiceSteps};
 use raft_store::limits::SET_ASIDE_LEVEL;
-use raft_store::state::State;
+use raft_store::state::{Purpose, State};
 use smartnode_machines::hosting::Hosting;
 use smartnode_machines::observed::observe;
 use smartnode_member::cluster::Cluster;
+use smartnode_member::schedule::{Candidate, ImageRoom, obstacle};
 use smartnode_settings::due;
 use smartnode_traffic::context::Context;
 use smartnode_traffic::door::rates::Rates;
@@ -24,7 +26,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::metric::Told;
 use super::scaling::{Burden, Load};
-use super::{Condition, Facts, MachineFacts, Place, decide, judge, places};
+use super::{Condition, Facts, MachineFacts, Place, decide, every_node_count, judge, places};
 use crate::caretaker::{self, driver::caretakers};
 
 /// Pause between two rounds while machines come, go or are replaced.
@@ -82,8 +84,7 @@ struct Usage {
 
 /// A service with something to do.
 struct Work {
-    /// For a service of every node, those that run machines of its tenant.
-    own_nodes: Option<BTreeMap<NodeId, Place>>,
+    nodes: BTreeMap<NodeId, Place>,
     service: ServiceRecord,
     records: BTreeMap<MachineId, MachineRecord>,
     taken: BTreeSet<u32>,
@@ -103,13 +104,12 @@ async fn round(context: &Context, memory: &mut Memory) -> bool {
         return false;
     }
     let (now_ms, now) = (cluster.ledger.time().as_millis() as u64, cluster.clock.boottime());
-    let (nodes, work, sets_aside) = cluster.ledger.read(|state| {
-        let nodes = places(state, now_ms);
+    let (work, sets_aside) = cluster.ledger.read(|state| {
         memory.due.retain(|(tenant, name), _| state.service(tenant, name).is_some());
         memory.loads.retain(|(tenant, name), _| state.service(tenant, name).is_some());
         let mine = state.services.values().filter(|service| is_mine(service, cluster.me, &caretakers));
-        let work: Vec<Work> = mine.filter_map(|service| work(state, service, &nodes, memory, (now_ms, now))).collect();
-        (nodes, work, state.settings.feature_level >= SET_ASIDE_LEVEL)
+        let work: Vec<Work> = mine.filter_map(|service| work(state, service, memory, (now_ms, now))).collect();
+        (work, state.settings.feature_level >= SET_ASIDE_LEVEL)
     });
     let asked = work.iter().filter(|work| work.is_watched || work.is_measured);
     let asked: Vec<MachineRecord> = asked.flat_map(|work| work.records.values().cloned()).collect();
@@ -136,17 +136,10 @@ async fn round(context: &Context, memory: &mut Memory) -> bool {
             let record = record.clone();
             machines.insert(*id, MachineFacts { record, condition, ready_for, up_for, in_use, last_lines });
         }
-        let Work { service, taken, due_ms, is_measured, own_nodes, .. } = work;
+        let Work { service, taken, due_ms, is_measured, nodes, .. } = work;
         let (machines, taken) = (&machines, &taken);
-        let facts = Facts {
-            service: &service,
-            machines,
-            taken,
-            nodes: own_nodes.as_ref().unwrap_or(&nodes),
-            due_ms,
-            now_ms,
-            sets_aside,
-        };
+        let blocked = &blocked_replacements(cluster, &service).into_keys().collect();
+        let facts = Facts { service: &service, machines, taken, nodes: &nodes, blocked, due_ms, now_ms, sets_aside };
         let mut steps = decide(&facts);
         if is_measured {
             let usage = memory.loads.entry((service.tenant.clone(), service.name.clone())).or_default();
@@ -159,6 +152,23 @@ async fn round(context: &Context, memory: &mut Memory) -> bool {
     is_busy
 }
 
+/// The machines that an update must not stop now, according to the ledger, membership and gossip.
+pub fn blocked_replacements(cluster: &Cluster, service: &ServiceRecord) -> BTreeMap<MachineId, Refusal> {
+    if service.members.values().all(|member| member.template == service.template) {
+        return BTreeMap::new();
+    }
+    let key = (MachineId::default(), service.tenant.clone(), service.name.clone());
+    let replacement = MachineRecord::new(key, service.spec.machine.clone(), service.image, 0);
+    let inventory = cluster.inventory(&replacement);
+    let check = |node| {
+        let node = inventory.get(&node)?;
+        // The ledger accounts for capacity, and the image size is only an estimate.
+        let node = Candidate { free: node.declared, image_room: ImageRoom::Enough, ..node.clone() };
+        obstacle(&node, &replacement.spec).map(|reason| format!("is unavailable ({reason})"))
+    };
+    cluster.ledger.read(|state| state.blocked_replacements(service, &check))
+}
+
 /// Whether this node is the caretaker of a service.
 fn is_mine(service: &ServiceRecord, me: NodeId, caretakers: &BTreeSet<NodeId>) -> bool {
     let Digest(hash) = Digest::of(format!("{}/{}", service.tenant, service.name).as_bytes());
@@ -168,13 +178,7 @@ fn is_mine(service: &ServiceRecord, me: NodeId, caretakers: &BTreeSet<NodeId>) -
 }
 
 /// Gathers what a decision about a service needs; none if there is nothing to decide.
-fn work(
-    state: &State,
-    service: &ServiceRecord,
-    nodes: &BTreeMap<NodeId, Place>,
-    memory: &mut Memory,
-    (now_ms, now): (u64, Duration),
-) -> Option<Work> {
+fn work(state: &State, service: &ServiceRecord, memory: &mut Memory, (now_ms, now): (u64, Duration)) -> Option<Work> {
     let key = (service.tenant.clone(), service.name.clone());
     let due_ms = match service.spec.job.is_some() {
         true => next_run(service, memory.due.entry(key.clone()).or_default()),
@@ -183,22 +187,16 @@ fn work(
     let is_due = due_ms.is_some_and(|due| due <= now_ms);
     let record = |id: &MachineId| Some((*id, state.machines.get(id)?.clone()));
     let records: BTreeMap<_, _> = service.members.keys().filter_map(record).collect();
-    let own_nodes = service.spec.every_node.then(|| {
-        let own = nodes.iter().filter(|(node, _)| state.is_for(**node, &service.tenant));
-        own.map(|(node, place)| (*node, place.clone())).collect()
-    });
-    let nodes = own_nodes.as_ref().unwrap_or(nodes);
     let wanted = match (&service.spec.job, service.spec.every_node) {
         // The number of a job's machines follows from its runs.
         (Some(_), _) => 0,
-        (None, true) => {
-            let has_one = |node| service.members.values().any(|member| member.node == Some(node));
-            nodes.iter().filter(|(node, place)| place.stays && (place.open || has_one(**node))).count()
-        }
+        (None, true) => every_node_count(state, service, now_ms),
         (None, false) => service.replicas() as usize,
     };
     let rolls = matches!(service.rollout.state, RolloutState::Running | RolloutState::RollingBack);
+    let is_ineligible = |node| state.eligibility(node, &service.tenant, Purpose::Running).is_err();
     let changes = (records.len() != wanted && service.not_before_ms <= now_ms)
+        || service.members.values().filter_map(|member| member.node).any(is_ineligible)
         || records.values().any(|record| record.desired == Desired::Deleted)
         || service.members.values().any(|member| member.leaving_ms.is_some());
     let runs = service.runs.iter().any(|run| run.ended_ms.is_none());
@@ -208,10 +206,10 @@ fn work(
     if !(rolls || changes || runs || is_due || is_measured) {
         return None;
     }
-    let taken = state.taken_numbers(service);
+    let (taken, nodes) = (state.taken_numbers(service), places(state, &service.tenant, now_ms));
     // The ledger knows whether the machine of a job has ended, so its owner is not asked.
     let is_watched = (rolls || changes) && service.spec.job.is_none();
-    Some(Work { service: service.clone(), records, taken, due_ms, is_watched, is_measured, own_nodes })
+    Some(Work { service: service.clone(), records, taken, due_ms, is_watched, is_measured, nodes })
 }
 
 /// When a job is due next. `known` caches the last answer.
@@ -219,7 +217,7 @@ fn next_run(service: &ServiceRecord, known: &mut ((u64, u64), Option<u64>)) -> O
     let job = service.spec.job.as_ref()?;
     let last = service.runs.last();
     if job.schedule.is_none() {
-        return last.is_none().then_some(service.created_ms);
+        return last.is_none().then_some(service.created_ms.min(service.rollout.since_ms));
     }
     // One run makes up for all that were missed while no caretaker could begin them.
     let after_ms = last.map_or(0, |last| last.due_ms.max(last.begun_ms)).max(service.rollout.since_ms);

@@ -46,6 +46,7 @@ pub fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
         let there = service.members.values().any(|member| member.node == Some(node));
         match (has_any(&current, node), has_old(node)) {
             (true, true) if has_replaced(node) => steps.extend(old.map(StayingMachine::farewell)),
+            (false, true) if old.clone().any(|machine| facts.blocked.contains(&machine.id)) => {}
             (false, true) if facts.rolls() && budget > 0 => {
                 budget -= 1;
                 match facts.order() {

@@ -20,11 +20,11 @@ use std::time::Duration;
 use fabric::human;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{
-    Desired, MachineRecord, NodeRecord, OnFailure, PortKind, RolloutState, ServiceMember, ServiceRecord, UpdateOrder,
+    Desired, MachineRecord, Name, NodeRecord, OnFailure, PortKind, RolloutState, ServiceMember, ServiceRecord,
+    UpdateOrder,
 };
 use raft_store::command::ServiceStep;
-use raft_store::state::State;
-use smartnode_member::owners::is_absent;
+use raft_store::state::{Purpose, State};
 
 pub use conditions::{Condition, judge};
 
@@ -75,6 +75,8 @@ pub struct Facts<'a> {
     pub taken: &'a BTreeSet<u32>,
     /// The admitted nodes.
     pub nodes: &'a BTreeMap<NodeId, Place>,
+    /// Outdated machines that must keep running because their replacements cannot be placed.
+    pub blocked: &'a BTreeSet<MachineId>,
     /// When a job is to run next, Unix milliseconds.
     pub due_ms: Option<u64>,
     /// The cluster's time, Unix milliseconds.
@@ -84,15 +86,21 @@ pub struct Facts<'a> {
     pub sets_aside: bool,
 }
 
-/// The admitted nodes as places for machines, at a time of the cluster.
-pub fn places(state: &State, now_ms: u64) -> BTreeMap<NodeId, Place> {
+/// The admitted nodes and their eligibility for a tenant's machines at a cluster time.
+fn places(state: &State, tenant: &Name, now_ms: u64) -> BTreeMap<NodeId, Place> {
     let place = |node: &NodeRecord| {
-        // A node that cannot run machines declares no memory.
-        let stays = !node.draining && node.capacity.memory_bytes > 0;
-        let open = stays && !node.cordoned && !is_absent(node, now_ms);
+        let stays = state.eligibility(node.id, tenant, Purpose::Running).is_ok();
+        let open = state.eligibility(node.id, tenant, Purpose::Placement { now_ms }).is_ok();
         Place { zone: node.zone.clone(), stays, open }
     };
     state.nodes.iter().map(|(id, node)| (*id, place(node))).collect()
+}
+
+/// The desired machine count of an every-node service. A closed node counts while it still has its machine.
+pub fn every_node_count(state: &State, service: &ServiceRecord, now_ms: u64) -> usize {
+    let occupied: BTreeSet<NodeId> = service.members.values().filter_map(|member| member.node).collect();
+    let purpose = |node| if occupied.contains(node) { Purpose::Running } else { Purpose::Placement { now_ms } };
+    state.nodes.keys().filter(|node| state.eligibility(**node, &service.tenant, purpose(*node)).is_ok()).count()
 }
 
 /// The next steps towards the machines that were asked for.
@@ -230,7 +238,11 @@ impl Facts<'_> {
         let is_judged = matches!(known.condition, Condition::Unhealthy(_)) || self.is_late(&known.record);
         let is_accepted =
             self.is_excused(machine) && known.up_for >= monitored && (is_judged || !self.has_good_old_ones());
-        is_well || is_accepted || (policy.on_failure == OnFailure::Continue && self.fails(machine).is_some())
+        // `continue` tolerates a machine that fails, but not one that was never placed.
+        let was_placed = known.record.epoch > 0;
+        is_well
+            || is_accepted
+            || (policy.on_failure == OnFailure::Continue && was_placed && self.fails(machine).is_some())
     }
 
     /// Whether an old machine may go for this new one: it has settled, or it fails like all that the service ever had.

@@ -62,6 +62,10 @@ pub fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
         false => {
             // If no other machine serves, a drain time only delays the next one.
             let is_gap = lacking > 0 && leave >= settled + old.len();
+            // Surplus machines need no replacement, so they may go even if they are blocked.
+            let surplus = (settled + old.len()).saturating_sub(wanted);
+            let leave = if surplus > 0 && !facts.blocked.is_empty() { surplus } else { leave };
+            old.retain(|machine| surplus > 0 || !facts.blocked.contains(&machine.id));
             steps.extend(give_up(facts, &old, leave).into_iter().map(|step| match step {
                 ServiceStep::Retire { machine } if is_gap => ServiceStep::Remove { machine },
                 step => step,

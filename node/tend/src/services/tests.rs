@@ -18,6 +18,7 @@ struct World {
     sick: BTreeSet<u64>,
     /// Whether clients have connections to machines that leave open; none when that is unknown.
     in_use: Option<bool>,
+    blocked: BTreeSet<MachineId>,
     sets_aside: bool,
     due_ms: Option<u64>,
     now_ms: u64,
@@ -47,6 +48,7 @@ impl World {
             bad: BTreeSet::new(),
             sick: BTreeSet::new(),
             in_use: None,
+            blocked: BTreeSet::new(),
             sets_aside: false,
             due_ms: None,
             now_ms: SECOND,
@@ -59,7 +61,7 @@ impl World {
         let taken = self.service.members.values().map(|member| member.number).collect();
         let World { service, machines, nodes, .. } = self;
         let (due_ms, now_ms, sets_aside) = (self.due_ms, self.now_ms, self.sets_aside);
-        decide(&Facts { service, machines, taken: &taken, nodes, due_ms, now_ms, sets_aside })
+        decide(&Facts { service, machines, taken: &taken, nodes, blocked: &self.blocked, due_ms, now_ms, sets_aside })
     }
 
     fn ready(&self) -> usize {
@@ -497,4 +499,22 @@ fn a_run_that_takes_too_long_is_ended() {
     world.second();
     let run = &world.service.runs[0];
     assert!(world.machines.is_empty() && run.failure.as_ref().unwrap().contains("longer than 1m"), "{run:?}");
+}
+
+#[test]
+fn an_update_keeps_a_machine_until_its_replacement_can_be_placed() {
+    for mut spec in [spec(3), ServiceSpec { every_node: true, ..spec(1) }] {
+        spec.update.order = Some(UpdateOrder::StopFirst);
+        let mut world = World::new(spec);
+        world.settle();
+        let (blocked, ready) = (*world.machines.keys().next().unwrap(), world.ready());
+        world.blocked.insert(blocked);
+        world.update();
+        (0..200).for_each(|_| world.second());
+        assert!(world.machines.contains_key(&blocked));
+        assert_eq!((world.ready(), world.service.rollout.state), (ready, RolloutState::Running));
+        world.blocked.clear();
+        world.settle();
+        assert_eq!(world.templates(), vec![world.service.template; ready]);
+    }
 }

@@ -1,0 +1,112 @@
+//! Decides which nodes are eligible for a tenant's machines, volume copies and logs.
+//!
+//! Placement, copies, balancing, service counts and alerts all use [`State::eligibility`], so they cannot disagree.
+//! Liveness and free disk space are not in the ledger; callers check them separately.
+
+use fabric::ids::NodeId;
+use fabric::model::{Name, VolumeRecord};
+use fabric::rpc::Refusal;
+use thiserror::Error;
+
+use super::State;
+use crate::codes;
+
+/// The feature level from which the ledger checks eligibility for volume moves and service updates.
+pub(super) const ELIGIBILITY_LEVEL: u32 = 5;
+
+/// The use for which a node is considered. Each purpose includes the requirements of those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Purpose {
+    /// Store logs or a fallback copy: the node is not dedicated to another tenant.
+    Storage,
+    /// Be a volume's primary: the node is one of the tenant's dedicated nodes, if the tenant has any.
+    Primary,
+    /// Keep running machines: the node has a runtime and is not draining.
+    Running,
+    /// Accept a machine later: the node is not cordoned.
+    Failover,
+    /// Accept a machine now: the node has no planned absence.
+    Placement {
+        /// Cluster time.
+        now_ms: u64,
+    },
+}
+
+/// The reason why a node is not eligible. The message follows the node's name and is part of the replicated state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub enum Ineligible {
+    /// The node was removed or never admitted.
+    #[error("is not in the cluster")]
+    Unknown,
+    /// The node has announced a restart or reboot.
+    #[error("is absent as planned")]
+    Absent,
+    /// The node is being drained.
+    #[error("is draining")]
+    Draining,
+    /// The node accepts no new machines.
+    #[error("is cordoned")]
+    Cordoned,
+    /// The node belongs to another tenant.
+    #[error("is dedicated to another tenant")]
+    OtherTenant,
+    /// The tenant has dedicated nodes, and this node is not among them.
+    #[error("is not one of the tenant's dedicated nodes")]
+    NotDedicated,
+    /// The node declares no memory. Reported only if no other reason applies.
+    #[error("cannot run machines")]
+    NoCapacity,
+    /// The node could not run a placement group even if it ran no other machine.
+    #[error("is too small for the volume's machines")]
+    TooSmall,
+}
+
+impl State {
+    /// Checks whether a tenant may use a node for a purpose.
+    ///
+    /// # Errors
+    /// The first reason against it, in the order of [`Ineligible`].
+    pub fn eligibility(&self, node: NodeId, tenant: &Name, purpose: Purpose) -> Result<(), Ineligible> {
+        let record = self.nodes.get(&node).ok_or(Ineligible::Unknown)?;
+        if matches!(purpose, Purpose::Placement { now_ms } if record.absent_until_ms > Some(now_ms)) {
+            Err(Ineligible::Absent)
+        } else if purpose >= Purpose::Running && record.draining {
+            Err(Ineligible::Draining)
+        } else if purpose >= Purpose::Failover && record.cordoned {
+            Err(Ineligible::Cordoned)
+        } else if self.dedicated_to(node).is_some_and(|owner| !self.is_within(tenant, owner)) {
+            Err(Ineligible::OtherTenant)
+        } else if purpose >= Purpose::Primary && !self.is_for(node, tenant) {
+            Err(Ineligible::NotDedicated)
+        } else if purpose >= Purpose::Running && record.capacity.memory_bytes == 0 {
+            Err(Ineligible::NoCapacity)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns a function that checks whether a volume's machines could fail over to a copy on a node.
+    pub fn failover_check<'a>(&'a self, volume: &'a VolumeRecord) -> impl Fn(NodeId) -> Result<(), Ineligible> + 'a {
+        let group = self.users_of(volume).into_iter().next().map(|user| self.placed_with(user));
+        let (cpu_millis, memory_bytes) = group.map_or((0, 0), |group| group.needs(|_| true));
+        move |node| {
+            self.eligibility(node, &volume.tenant, Purpose::Failover)?;
+            let capacity = self.nodes.get(&node).ok_or(Ineligible::Unknown)?.capacity;
+            let fits = cpu_millis <= u64::from(capacity.cpu_millis) && memory_bytes <= capacity.memory_bytes;
+            if fits { Ok(()) } else { Err(Ineligible::TooSmall) }
+        }
+    }
+
+    /// Checks that a tenant's volume may move to a node.
+    ///
+    /// # Errors
+    /// When the tenant's machines could not use the volume there.
+    pub fn check_volume_node(&self, tenant: &Name, node: NodeId) -> Result<(), Refusal> {
+        self.eligibility(node, tenant, Purpose::Primary).map_err(|reason| {
+            let name = self.name_of(node);
+            Refusal::new(codes::NO_NODE, format!("cannot move a volume of tenant {tenant} to {name}, which {reason}"))
+                .field("node", name)
+                .hint("omit --to to select an eligible node")
+        })
+    }
+}

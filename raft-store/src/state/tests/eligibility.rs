@@ -1,0 +1,88 @@
+//! Node eligibility for volumes, failovers and service updates.
+
+use super::*;
+use crate::state::{Ineligible, Purpose};
+
+fn world(level: u32) -> World {
+    let mut world = World::new();
+    world.ok(Command::SetFeatureLevel { level });
+    world
+}
+
+fn mounting(mounts: &[&str]) -> MachineSpec {
+    let mut spec = spec(GIB);
+    spec.options.volumes = mounts.iter().map(|mount| (*mount).to_owned()).collect();
+    spec
+}
+
+fn dedicate(node: u8) -> Command {
+    wall(WallAsk::Dedicate { node: node_id(node), tenant: Some(name("default")) })
+}
+
+fn copy_to_n3(world: &mut World, volume: &str) {
+    let volume = world.state.volume_by_name(&name("default"), &name(volume)).unwrap().id;
+    world.ok_from(2, Command::Volume(Box::new(VolumeCommand::Settle { volume, epoch: 1, copies: vec![node_id(3)] })));
+}
+
+/// The service `db` with one machine and the volume `v` on n2.
+fn with_service(level: u32) -> World {
+    let mut world = world(level);
+    let order = ServiceOrder { spec: ServiceSpec::new(mounting(&["v:/v"])), pull: false };
+    world.ok(ask_service("db", ServiceAsk::Create(Box::new(order))));
+    let add = ServiceStep::Add { number: 1, template: 1, node: None, run: 0 };
+    world.ok(tend("db", 0, vec![add, ServiceStep::Place { number: 1, candidates: vec![node_id(2)] }]));
+    let machine = world.state.machine_by_name(&name("default"), &name("db-1")).unwrap().id;
+    world.ok_from(2, Command::Confirm { machine, epoch: 1 });
+    world
+}
+
+fn resize(memory_bytes: u64) -> Command {
+    let machine = MachineSpec { resources: spec(memory_bytes).resources, ..mounting(&["v:/v"]) };
+    change_service("db", ServiceChange::Spec(Box::new(ServiceOrder { spec: ServiceSpec::new(machine), pull: false })))
+}
+
+#[test]
+fn each_purpose_adds_requirements() {
+    let mut world = world(5);
+    world.ok(dedicate(3));
+    world.ok(cordon(3));
+    let check = |node, tenant, purpose| world.state.eligibility(node_id(node), &name(tenant), purpose).err();
+    assert_eq!(check(3, "other", Purpose::Storage), Some(Ineligible::OtherTenant));
+    assert_eq!(check(2, "default", Purpose::Storage), None);
+    assert_eq!(check(2, "default", Purpose::Primary), Some(Ineligible::NotDedicated));
+    assert_eq!(check(3, "default", Purpose::Running), None);
+    assert_eq!(check(3, "default", Purpose::Failover), Some(Ineligible::Cordoned));
+}
+
+#[test]
+fn an_update_without_an_eligible_node_is_refused_from_level_5() {
+    for (close, reason) in [(cordon(2), "n2 is cordoned"), (dedicate(3), "n2 is not one of the tenant's")] {
+        let [mut old, mut new] = [4, 5].map(with_service);
+        old.ok(close.clone());
+        old.ok(resize(2 * GIB));
+        new.ok(close);
+        let refusal = new.ask(resize(2 * GIB)).unwrap_err();
+        assert!(refusal.message.contains(reason), "{refusal}");
+        copy_to_n3(&mut new, "v");
+        new.ok(resize(2 * GIB));
+    }
+}
+
+#[test]
+fn a_replacement_may_reuse_the_old_machines_capacity() {
+    let mut world = with_service(5);
+    let capacity = node(2).capacity.memory_bytes;
+    assert_eq!(world.no(resize(capacity + GIB)), "no-node");
+    world.ok(resize(capacity));
+}
+
+#[test]
+fn a_blocked_failover_names_the_volume_without_a_copy_from_level_5() {
+    for (level, ending) in [(4, "its volume a"), (5, "its volume nc; nc has no copy")] {
+        let mut world = world(level);
+        world.run(1, mounting(&["a:/a", "nc:/nc"]), 2);
+        copy_to_n3(&mut world, "a");
+        world.takeover(1, 2, &[3], 1).unwrap();
+        assert_eq!(world.machine(1).waiting, Some(format!("waits for n2, which has {ending}")));
+    }
+}

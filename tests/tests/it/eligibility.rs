@@ -1,0 +1,159 @@
+//! Dedicated and cordoned nodes, short absences and cold starts, combined with volumes and services.
+#![expect(clippy::disallowed_methods, reason = "inspects the nodes' data directories")]
+
+use std::time::Duration;
+
+use serde_json::Value;
+use smartnode_tests::machines::{IDLE, IMAGE, is_running, owner};
+use smartnode_tests::tenants::words;
+use smartnode_tests::{Cluster, Reply, poll};
+
+fn run(cluster: &Cluster, line: &str) -> Reply {
+    cluster.cli(0, &words(line))
+}
+
+fn create_service(cluster: &Cluster, arguments: &str) {
+    let line = format!("service create {arguments} --image {IMAGE} --network none --cpu 0.01 --update-monitor 0s");
+    cluster.cli(0, &[&words(&line)[..], &["--", "/bin/sh", "-c", IDLE]].concat()).ok();
+}
+
+fn copy_nodes(cluster: &Cluster) -> Option<Vec<Value>> {
+    let volume = cluster.get(0, "/v1/tenants/default/volumes/data")?;
+    Some(
+        volume["copies"]
+            .as_array()?
+            .iter()
+            .filter(|copy| copy["complete"] == true)
+            .map(|copy| copy["node"].clone())
+            .collect(),
+    )
+}
+
+fn wait_copy_on(cluster: &Cluster, node: &str) {
+    poll::until(&format!("the only copy is on {node}"), || (copy_nodes(cluster)? == [node]).then_some(()));
+}
+
+fn wait_alert(cluster: &Cluster, text: &str) {
+    let status = || run(cluster, "status").stdout;
+    poll::until_or(|| status().contains(text).then_some(()), status);
+}
+
+/// Three nodes, with the machine `db` and its volume `data` on n2, and a copy on n3.
+pub fn with_database(tag: &str) -> Cluster {
+    let cluster = Cluster::of(3, tag);
+    cluster.pack(0);
+    run(&cluster, "volume create data --size 32MiB --copies 1 --every 1s").ok();
+    run(&cluster, "node drain n1 --wait").ok();
+    cluster.create(0, "db", &words("--volume data:/data --node n2 --cpu 0.01"), IDLE);
+    run(&cluster, "machine update db --node none").ok();
+    wait_copy_on(&cluster, "n3");
+    run(&cluster, "node uncordon n1").ok();
+    cluster
+}
+
+fn copies_leave_ineligible_nodes(cluster: &Cluster) {
+    wait_copy_on(cluster, "n1");
+    run(cluster, "node cordon n1").ok();
+    wait_alert(cluster, "no copy is usable for failover: n1 is cordoned");
+    run(cluster, "node uncordon n1").ok();
+}
+
+fn a_volume_without_a_copy_is_reported(cluster: &Cluster) {
+    run(cluster, "volume create nc --size 32MiB").ok();
+    cluster.create(0, "extra", &words("--volume data:/data --volume nc:/nc --cpu 0.01"), IDLE);
+    wait_alert(cluster, "unprotected: nc has no copy");
+    run(cluster, "machine delete extra --yes --wait").ok();
+}
+
+fn an_update_without_a_node_is_refused(cluster: &Cluster) {
+    create_service(cluster, "app --volume nc:/nc");
+    cluster.wait_on(0, "app-1", 1);
+    run(cluster, "node cordon n2").ok();
+    run(cluster, "service update app -e A=b").expect_failure("cannot replace app-1: n2 is cordoned");
+    assert!(is_running(&cluster.inspect(0, "app-1").unwrap()));
+    // With a copy on an eligible node, the replacement starts there with the latest data.
+    run(cluster, "volume copies nc 1 --every 1h").ok();
+    cluster.copied(0, "nc", 0);
+    cluster.exec(0, "app-1", &["/bin/sh", "-c", "echo latest > /nc/file"]).ok();
+    run(cluster, "service update app -e A=b --wait").ok();
+    cluster.wait_on(0, "app-1", 0);
+    assert_eq!(cluster.exec(0, "app-1", &["/bin/cat", "/nc/file"]).ok().stdout, "latest\n");
+    run(cluster, "node uncordon n2").ok();
+}
+
+fn logs_avoid_other_tenants_nodes(cluster: &Cluster) {
+    cluster.create(0, "talker", &words("--cpu 0.01"), &format!("echo retained-line; {IDLE}"));
+    let has_logs = |at: usize| {
+        let mut entries = std::fs::read_dir(cluster.lab.host(at).data_dir.join("logs")).into_iter().flatten().flatten();
+        entries.any(|entry| entry.file_name().to_string_lossy().starts_with("default."))
+    };
+    poll::until("both shared nodes retain the logs", || (has_logs(0) && has_logs(1)).then_some(()));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn copies_logs_and_services_use_only_eligible_nodes() {
+    let cluster = with_database("eligible");
+    run(&cluster, "tenant create acme").ok();
+    run(&cluster, "node dedicate n3 --tenant acme").ok();
+    copies_leave_ineligible_nodes(&cluster);
+    a_volume_without_a_copy_is_reported(&cluster);
+    run(&cluster, "volume move nc --to n3").expect_failure("is dedicated to another tenant");
+    an_update_without_a_node_is_refused(&cluster);
+    logs_avoid_other_tenants_nodes(&cluster);
+    create_service(&cluster, "agent --every-node --wait");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn each_pool_is_balanced() {
+    let cluster = Cluster::of(4, "pools");
+    run(&cluster, "tenant create acme").ok();
+    for line in ["dedicate n3 --tenant acme", "dedicate n4 --tenant acme", "cordon n2", "cordon n4"] {
+        run(&cluster, &format!("node {line}")).ok();
+    }
+    let cores = cluster.get(0, "/v1/nodes/n1").unwrap()["capacity"]["cpu_millis"].as_f64().unwrap() / 1000.0;
+    for tenant in ["default", "acme"] {
+        run(&cluster, &format!("--tenant {tenant} image from-host base /bin/sleep")).ok();
+        for name in ["a", "b"] {
+            let flags = format!("--image base --network none --cpu {:.2} --wait", cores / 4.0);
+            run(&cluster, &format!("--tenant {tenant} machine create {name} {flags} -- /bin/sleep 9999")).ok();
+        }
+    }
+    run(&cluster, "node uncordon n2").ok();
+    run(&cluster, "node uncordon n4").ok();
+    poll::until("one plan has a move in each pool", || {
+        let plan = run(&cluster, "node balance --dry-run -o json").ok().json();
+        let moves = plan["moves"].as_array()?;
+        ["n2", "n4"].iter().all(|node| moves.iter().any(|planned| planned["to"] == *node)).then_some(())
+    });
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_daemon_restart_does_not_move_a_copy() {
+    let mut cluster = with_database("absence");
+    cluster.stop(2);
+    cluster.wait_alive(1, 2);
+    // Longer than the timeout of a sync that started just before the stop.
+    poll::stays("the copy stays on n3", Duration::from_secs(8), || {
+        copy_nodes(&cluster).is_none_or(|nodes| nodes == ["n3"])
+    });
+    cluster.start(2);
+    cluster.wait_ready(2);
+    assert_eq!(cluster.saved(0, "data"), "n3");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn failover_waits_for_a_primary_after_a_cold_start() {
+    let mut cluster = with_database("cold");
+    [0, 2, 1].into_iter().for_each(|at| cluster.kill_host(at));
+    [0, 2].into_iter().for_each(|at| cluster.start(at));
+    cluster.wait_machine(0, "db", "failover is delayed", |machine| {
+        assert_eq!(owner(machine), Some(1), "{machine}");
+        machine["waiting"].as_str().is_some_and(|reason| reason.contains("after a cluster restart"))
+    });
+    cluster.start(1);
+    cluster.wait_on(0, "db", 1);
+}
