@@ -82,6 +82,8 @@ pub struct WriteOrigin {
     pub node: u64,
     /// Unix milliseconds.
     pub now_ms: u64,
+    /// The time by which received entries expire.
+    pub confirmed_ms: u64,
 }
 
 /// An open replica.
@@ -310,7 +312,14 @@ fn prepare(database: &Database) -> Result<()> {
 impl Storage {
     /// Opens the replica, or makes an empty one.
     pub fn open(disk: &dyn Disk) -> Result<Self> {
-        Ok(Storage { database: open_database(disk, FILE, CACHE_BYTES, prepare)? })
+        if !disk.exists(FILE)? {
+            return Ok(Storage { database: open_database(disk, FILE, CACHE_BYTES, prepare)? });
+        }
+        let mut database = open_database(disk, FILE, CACHE_BYTES, |_| Ok(()))?;
+        // Reads do not verify checksums, and a commit on damaged pages can abort the process.
+        database.check_integrity()?;
+        prepare(&database)?;
+        Ok(Storage { database })
     }
 
     fn reading(&self) -> Result<Reading> {
@@ -440,7 +449,7 @@ impl Storage {
                 Write::Taken(push) => {
                     for entry in &push.entries {
                         clock.saw(entry.head.stamp.time);
-                        tables.take(&push.store, entry, origin.now_ms)?;
+                        tables.take(&push.store, entry, origin.confirmed_ms)?;
                     }
                     Ok(None)
                 }
@@ -533,6 +542,36 @@ mod tests {
     use fabric::seams::real::Directory;
 
     use super::*;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "damages the database file")]
+    fn a_damaged_page_is_never_served() {
+        let directory = tempfile::tempdir().unwrap();
+        let (disk, path) = (Directory::open(directory.path()).unwrap(), directory.path().join(FILE));
+        let storage = Storage::open(&disk).unwrap();
+        let transaction = storage.database.begin_write().unwrap();
+        Tables::open(&transaction).unwrap().set_value("acme.5/a", "key", Some(&[7; 3000])).unwrap();
+        transaction.commit().unwrap();
+        drop(storage);
+        let good = std::fs::read(&path).unwrap();
+        let mut rejected = 0;
+        for (page, _) in good.chunks(4096).enumerate().filter(|(_, page)| *page != [0; 4096]) {
+            for offset in [2, 8, 40, 2000] {
+                let mut bytes = good.clone();
+                bytes[page * 4096 + offset] ^= 0xFF;
+                std::fs::write(&path, bytes).unwrap();
+                let Ok(Ok(storage)) = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| Storage::open(&disk)))
+                else {
+                    rejected += 1;
+                    continue;
+                };
+                let value = storage.reading().unwrap().values.get(("acme.5/a", "key")).unwrap();
+                assert!(value.is_none_or(|value| value.value() == [7; 3000]), "page {page}, offset {offset}");
+                storage.note_complete(1).unwrap();
+            }
+        }
+        assert!(rejected > 0);
+    }
 
     #[test]
     fn the_stores_of_a_tenant_have_a_limit_together() {
