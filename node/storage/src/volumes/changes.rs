@@ -8,7 +8,11 @@ use std::time::Duration;
 use fabric::ids::Digest;
 
 use super::blocks::Blocks;
+use super::device::Device;
+use super::history::History;
 use super::image::{Image, PIECE};
+use super::messages::Stamp;
+use super::place::VolumeDir;
 use super::trace::Tracer;
 
 /// The node's tracer, shared by its volumes.
@@ -54,6 +58,27 @@ impl Changes {
                 Changes::Told { tracer: tracer.clone(), device }
             }
             None => Changes::Read { known: Vec::new(), moved: Blocks::default() },
+        }
+    }
+
+    /// Restores the volume's history from its dirty log, and continues that log. `current` is the checkpoint that the
+    /// image equals, if any.
+    pub fn restore_history(&self, place: &VolumeDir, device: &Device, current: Option<Stamp>) -> History {
+        let mut history = match self {
+            Changes::Told { tracer, .. } => hold(tracer).open_log(place, device),
+            Changes::Read { .. } => History::default(),
+        };
+        if let Some(stamp) = current.filter(|stamp| history.since(*stamp).is_none()) {
+            history.begin(stamp);
+            self.checkpoint(stamp);
+        }
+        history
+    }
+
+    /// Logs a checkpoint as of the last call of [`Changes::take`].
+    pub fn checkpoint(&self, stamp: Stamp) {
+        if let Changes::Told { tracer, device } = self {
+            hold(tracer).checkpoint(*device, stamp);
         }
     }
 

@@ -12,6 +12,7 @@ use fabric::ids::{Digest, NodeId};
 use futures_util::future::join_all;
 
 use super::blocks::BLOCK;
+use super::checksums::{CheckChunksV1, CheckedChunksV1};
 use super::home::{Hurry, Live, Replica, hold, unless};
 use super::image::PIECE;
 use super::messages::{LookV1, LookedV1};
@@ -32,7 +33,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(30);
 pub struct Compared {
     /// Bytes that are damaged in copies. The next round repairs them.
     pub damaged: BTreeMap<NodeId, u64>,
-    /// Bytes of the volume that differ from all of its copies, of which there are several: the volume itself is damaged.
+    /// Bytes of the volume that differ from its good copies: the volume itself is damaged.
     pub own: u64,
 }
 
@@ -75,16 +76,38 @@ impl Progress {
     }
 }
 
-/// Returns the copies whose piece differs from the volume. If there are several copies and all differ in the same way, the
-/// flag is set instead: then the volume's own disk has corrupted the piece.
-fn judge(own: &Digest, copies: &[(NodeId, Digest)]) -> (Vec<NodeId>, bool) {
+/// Returns the copies whose chunk is corrupt, and whether the primary's is. The primary is at fault if a differing copy
+/// `is_intact` by its checksums, or if several copies agree and none matches the primary.
+fn judge(own: &Digest, copies: &[(NodeId, Digest)], is_intact: bool) -> (Vec<NodeId>, bool) {
     let differ: Vec<NodeId> = copies.iter().filter(|(_, digest)| digest != own).map(|(node, _)| *node).collect();
-    let agree = copies.windows(2).all(|two| two[0].1 == two[1].1);
-    let is_own = agree && copies.len() > 1 && !differ.is_empty();
+    let agree = copies.iter().enumerate().any(|(at, one)| copies[..at].iter().any(|other| one.1 == other.1));
+    let is_own = is_intact || (agree && differ.len() == copies.len());
     if is_own { (Vec::new(), true) } else { (differ, false) }
 }
 
+/// A chunk, with its digests on the primary and on copies.
+type ChunkDigests = (u64, Digest, Vec<(NodeId, Digest)>);
+
+/// Sorts chunks by whether a node's copy matches the primary.
+fn classify(found: &[ChunkDigests], node: NodeId) -> CheckChunksV1 {
+    let mut sorted = CheckChunksV1::default();
+    for (chunk, own, copies) in found {
+        match copies.iter().find(|(other, _)| *other == node) {
+            Some((_, digest)) if digest == own => sorted.matching.push((*chunk, *own)),
+            Some(_) => sorted.differing.push(*chunk),
+            None => {}
+        }
+    }
+    sorted
+}
+
 impl Replica {
+    async fn check(&mut self, request: &CheckChunksV1) -> Result<CheckedChunksV1, VolumeError> {
+        write_record(&mut self.pipe.writer, request).await?;
+        stream::flush(&mut self.pipe.writer).await?;
+        Ok(read_record(&mut self.pipe.reader, ANSWER_MAX).await?)
+    }
+
     async fn look(&mut self, pieces: &[u64]) -> Result<Vec<Digest>, VolumeError> {
         write_record(&mut self.pipe.writer, &LookV1 { pieces: pieces.to_vec() }).await?;
         stream::flush(&mut self.pipe.writer).await?;
@@ -101,7 +124,7 @@ impl Live {
         nodes: &[NodeId],
         pieces: &[u64],
         hurry: &mut Hurry,
-    ) -> Result<Vec<(u64, Digest, Vec<(NodeId, Digest)>)>, VolumeError> {
+    ) -> Result<Vec<ChunkDigests>, VolumeError> {
         let (Some(image), Some(watch)) = (self.image.clone(), self.watch.clone()) else { return Ok(Vec::new()) };
         let asked: Vec<_> = nodes.iter().filter_map(|node| Some((*node, self.replicas.remove(node)?))).collect();
         let looks = asked.into_iter().map(|(node, mut replica)| async move {
@@ -137,6 +160,59 @@ impl Live {
         Ok(found.collect())
     }
 
+    /// Has a copy check chunks against its checksums. A copy that fails is removed.
+    async fn check(
+        &mut self,
+        node: NodeId,
+        request: &CheckChunksV1,
+        hurry: &mut Hurry,
+    ) -> Result<CheckedChunksV1, VolumeError> {
+        let mut replica = self.replicas.remove(&node).ok_or(VolumeError::Outrun)?;
+        let checked = unless(hurry, replica.check(request)).await??;
+        self.replicas.insert(node, replica);
+        Ok(checked)
+    }
+
+    /// Compares an image that may have been modified outside its device with a copy that has just joined, from chunk
+    /// `next` on. Returns the size of the first differences, or `None` if the copy is too old to compare.
+    ///
+    /// # Errors
+    /// When the comparison is interrupted; `next` is where it resumes.
+    pub async fn verify_against(
+        &mut self,
+        node: NodeId,
+        next: &mut u64,
+        hurry: &mut Hurry,
+    ) -> Result<Option<u64>, VolumeError> {
+        let known = self.replicas.get(&node).and_then(|replica| self.history.since(replica.has?));
+        let is_traced = self.watch.as_ref().is_some_and(|watch| hold(watch).changes.are_told());
+        let Some(image) = self.image.clone().filter(|_| known.is_some() && is_traced) else { return Ok(None) };
+        let chunks = blocking(move || image.blocks()).await??.div_ceil(PIECE);
+        while *next < chunks {
+            let mut differing: Vec<u64> = (*next..chunks).take(SURE).collect();
+            // The second pass rules out writes that the kernel had not reported yet.
+            for _ in 0..2 {
+                if !differing.is_empty() {
+                    let found = self.look(&[node], &differing, hurry).await?;
+                    if found.is_empty() {
+                        return Err(VolumeError::Outrun);
+                    }
+                    differing = classify(&found, node).differing;
+                }
+            }
+            if !differing.is_empty() {
+                let request = CheckChunksV1 { matching: Vec::new(), differing };
+                let corrupt = self.check(node, &request, hurry).await?.corrupt;
+                let own = request.differing.iter().filter(|chunk| !corrupt.contains(chunk)).count() as u64;
+                if own > 0 {
+                    return Ok(Some(own * PIECE * BLOCK));
+                }
+            }
+            *next += SURE as u64;
+        }
+        Ok(Some(0))
+    }
+
     /// Compares some pieces of one complete copy. Does nothing if changes can only be found by reading the whole volume.
     ///
     /// # Errors
@@ -144,6 +220,7 @@ impl Live {
     pub async fn compare(
         &mut self,
         progress: &mut BTreeMap<NodeId, Progress>,
+        has_checksums: bool,
         hurry: &mut Hurry,
     ) -> Result<Compared, VolumeError> {
         let is_told = self.watch.as_ref().is_some_and(|watch| hold(watch).changes.are_told());
@@ -156,7 +233,7 @@ impl Live {
         let suspected = nodes.iter().find(|node| progress.get(node).is_some_and(Progress::is_urgent));
         if let Some(node) = suspected {
             let suspects = std::mem::take(&mut progress.entry(*node).or_default().suspects);
-            return self.be_sure(&nodes, &suspects, hurry).await;
+            return self.be_sure(&nodes, &suspects, has_checksums, hurry).await;
         }
         // The copy that has waited longest.
         let due = nodes.iter().filter(|node| progress.get(node).is_none_or(|progress| progress.is_due(now)));
@@ -170,35 +247,42 @@ impl Live {
         if !found.is_empty() {
             progress.done(&window, pieces, now);
         }
-        let differs = |(piece, own, copies): (u64, Digest, Vec<(NodeId, Digest)>)| {
-            copies.iter().any(|(_, digest)| *digest != own).then_some(piece)
-        };
-        progress.suspects = found.into_iter().filter_map(differs).collect();
+        let mut request = classify(&found, *node);
+        progress.suspects = std::mem::take(&mut request.differing);
+        if has_checksums && !request.matching.is_empty() {
+            self.check(*node, &request, hurry).await?;
+        }
         Ok(Compared::default())
     }
 
-    /// Compares some of the suspected pieces again, in all copies. If one of them is damaged, all suspected pieces are sent
-    /// to that copy.
+    /// Compares the suspected chunks again, in all copies. Corrupt copies are repaired unless the primary is damaged.
     async fn be_sure(
         &mut self,
         nodes: &[NodeId],
         suspects: &[u64],
+        has_checksums: bool,
         hurry: &mut Hurry,
     ) -> Result<Compared, VolumeError> {
-        let mut compared = Compared::default();
-        for (_, own, copies) in self.look(nodes, &suspects[..suspects.len().min(SURE)], hurry).await? {
-            let (damaged, is_own) = judge(&own, &copies);
-            compared.own += u64::from(is_own) * PIECE * BLOCK;
-            for node in damaged {
-                compared.damaged.insert(node, suspects.len() as u64 * PIECE * BLOCK);
+        let (mut compared, mut repairs) = (Compared::default(), Vec::new());
+        for batch in suspects.chunks(SURE) {
+            let (found, mut intact) = (self.look(nodes, batch, hurry).await?, Vec::new());
+            for node in nodes.iter().filter(|_| has_checksums) {
+                intact.extend(self.check(*node, &classify(&found, *node), hurry).await?.intact);
+            }
+            for (chunk, own, copies) in found {
+                let (damaged, is_own) = judge(&own, &copies, intact.contains(&chunk));
+                compared.own += u64::from(is_own) * PIECE * BLOCK;
+                repairs.extend(damaged.into_iter().map(|node| (node, chunk)));
             }
         }
-        for node in compared.damaged.keys() {
-            let Some(replica) = self.replicas.get_mut(node) else { continue };
-            for piece in suspects {
-                replica.behind.insert(piece * PIECE, PIECE);
-            }
+        if compared.own > 0 {
+            return Ok(compared);
+        }
+        for (node, chunk) in repairs {
+            let Some(replica) = self.replicas.get_mut(&node) else { continue };
+            replica.behind.insert(chunk * PIECE, PIECE);
             replica.is_damaged = true;
+            *compared.damaged.entry(node).or_default() += PIECE * BLOCK;
         }
         Ok(compared)
     }
@@ -225,10 +309,11 @@ mod tests {
     fn the_disk_that_differs_from_all_others_is_the_damaged_one() {
         let [a, b] = [1, 2].map(|node| NodeId([node; 32]));
         let [good, bad] = [b"good", b"evil"].map(|text| Digest::of(text));
-        assert_eq!(judge(&good, &[(a, good), (b, bad)]), (vec![b], false));
-        assert_eq!(judge(&good, &[(a, bad)]), (vec![a], false), "with one copy the volume counts");
-        assert_eq!(judge(&bad, &[(a, good), (b, good)]), (vec![], true));
-        assert_eq!(judge(&good, &[(a, good), (b, good)]), (vec![], false));
-        assert_eq!(judge(&good, &[]), (vec![], false));
+        assert_eq!(judge(&good, &[(a, good), (b, bad)], false), (vec![b], false));
+        assert_eq!(judge(&good, &[(a, bad)], false), (vec![a], false), "the copy has no valid checksums");
+        assert_eq!(judge(&bad, &[(a, good)], true), (vec![], true));
+        assert_eq!(judge(&bad, &[(a, good), (b, good)], false), (vec![], true));
+        assert_eq!(judge(&good, &[(a, good), (b, good)], false), (vec![], false));
+        assert_eq!(judge(&good, &[], false), (vec![], false));
     }
 }

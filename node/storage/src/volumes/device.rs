@@ -144,22 +144,40 @@ impl Device {
     }
 
     fn present(image: &Path, meta: &Metadata) -> io::Result<Option<Self>> {
-        let mark = mark(image, meta.ino());
         for entry in fs::read_dir("/sys/block")? {
             let entry = entry?;
             let name = entry.file_name();
             let number = name.to_str().and_then(|name| name.strip_prefix("loop")?.parse().ok());
             let Some(number) = number.filter(|_| entry.path().join("loop/backing_file").exists()) else { continue };
             let Ok(device) = Self::open(number, false) else { continue };
-            let mut info = NO_INFO;
-            // The device may have been released meanwhile. The file is recognised by its mark or by its inode, since its
-            // path or its file system's number may have changed.
-            let known = ask(&device.file, LOOP_GET_STATUS64, Some(&mut info)).is_ok();
-            if known && (info.file_name == mark || (info.inode, info.device) == (meta.ino(), meta.dev())) {
+            if device.is_backed_by(image, meta) {
                 return Ok(Some(device));
             }
         }
         Ok(None)
+    }
+
+    fn is_backed_by(&self, image: &Path, meta: &Metadata) -> bool {
+        let mut info = NO_INFO;
+        // The device may have been released meanwhile. The file is recognised by its mark or by its inode, since its
+        // path or its file system's number may have changed.
+        let known = ask(&self.file, LOOP_GET_STATUS64, Some(&mut info)).is_ok();
+        known && (info.file_name == mark(image, meta.ino()) || (info.inode, info.device) == (meta.ino(), meta.dev()))
+    }
+
+    /// Whether the device with this number may still write to the file. Unlike [`Device::is_mounted`], this covers the
+    /// last writes of an unmount.
+    pub fn is_attached(number: u32, image: &Path) -> bool {
+        match fs::metadata(image).and_then(|meta| Ok(Self::open(number, false)?.is_backed_by(image, &meta))) {
+            Ok(is_attached) => is_attached,
+            Err(error) => !matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENXIO)),
+        }
+    }
+
+    /// The files of all loop devices on this host.
+    pub fn backing_files() -> io::Result<Vec<PathBuf>> {
+        let file = |entry: fs::DirEntry| fs::read_to_string(entry.path().join("loop/backing_file")).ok();
+        Ok(fs::read_dir("/sys/block")?.flatten().filter_map(file).map(|path| path.trim_end().into()).collect())
     }
 
     fn open(number: u32, writes: bool) -> io::Result<Self> {

@@ -31,6 +31,11 @@ impl History {
         }
     }
 
+    /// The checkpoints, oldest first, each with the blocks written until the next one.
+    pub fn checkpoints(&self) -> impl Iterator<Item = &(Stamp, Blocks)> {
+        self.0.iter()
+    }
+
     /// The blocks written since a moment; none when that is unknown.
     pub fn since(&self, stamp: Stamp) -> Option<Blocks> {
         let first = self.0.iter().position(|(known, _)| *known == stamp)?;

@@ -6,19 +6,22 @@ use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use fabric::ids::{Digest, NodeId, VolumeId};
-use fabric::model::Beginning;
+use fabric::model::{Beginning, VOLUME_DAMAGE_LEVEL, VolumeRecord};
 use fabric::rpc::Refusal;
 use fabric::wire::{self, Record};
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use super::blocks::BLOCK;
 use super::changes::{SharedTracer, hold};
+use super::checksums::CheckChunksV1;
 use super::comparing::{Compared, Progress, SURE};
+use super::damage::{self, Damage};
 use super::device::Device;
 use super::freeze::thaw;
 use super::home::Live;
@@ -26,13 +29,16 @@ use super::image::PIECE;
 use super::incoming::{Incoming, finish, recover};
 use super::messages::*;
 use super::pace::Pace;
-use super::place::{IMAGE, VolumeDir};
+use super::place::{DIRTY, IMAGE, VolumeDir};
 use super::round;
 use super::trace::Tracer;
 use super::{About, Aside, Attached, Held, Kept, Round, VolumeError, Volumes, boottime, check, folder, kept};
 use crate::images::Pipe;
 use crate::stream::{self, StreamError, blocking, read_block, read_frame, write_record};
 use crate::transfer::AskRoom;
+
+mod integrity;
+mod sets;
 
 /// Time-out for a message from the home, which may be busy with other copies.
 const ROUND_MAX: Duration = Duration::from_secs(900);
@@ -62,6 +68,7 @@ pub struct HostVolumes {
     pace: Arc<Mutex<Pace>>,
     /// Files and folders of this node. No volume may be a folder that has one of them.
     own: Vec<PathBuf>,
+    handles_damage: AtomicBool,
 }
 
 /// The state of one volume.
@@ -75,6 +82,10 @@ struct VolumeState {
     mended: Mutex<Option<String>>,
     /// Why its file system cannot be repaired, and the file's modification time then.
     beyond: Mutex<Option<(SystemTime, String)>>,
+    /// The last epoch for which the copy was read and checked.
+    verified_epoch: AtomicU64,
+    /// Progress of comparing an unverified primary with a copy.
+    verified_chunks: tokio::sync::Mutex<u64>,
 }
 
 impl VolumeState {
@@ -92,7 +103,7 @@ fn written(place: &VolumeDir) -> io::Result<SystemTime> {
 
 /// A description of the volume's content on this node.
 fn held(place: &VolumeDir) -> io::Result<Held> {
-    let (note, damage) = (place.note()?, place.damage()?);
+    let (note, damage) = (place.note()?, place.damage()?.or(damage::find(place)?.map(|damage| damage.reason)));
     let (length, found) = place.superblock().unwrap_or_default();
     let has_errors = note.epoch != 0 && note.stamp.is_none() && found.is_some_and(|found| found.has_errors);
     let errors = has_errors.then(|| ERRORS.to_owned());
@@ -140,13 +151,17 @@ impl HostVolumes {
         let root = std::path::absolute(&root).unwrap_or(root);
         let own = root.parent().map(PathBuf::from).into_iter().collect();
         let (tracer, known, pace) = (OnceLock::new(), Mutex::default(), Arc::default());
-        let volumes = HostVolumes { root, name, tracer, known, pace, own };
+        let volumes = HostVolumes { root, name, tracer, known, pace, own, handles_damage: AtomicBool::new(false) };
         for volume in volumes.list().unwrap_or_default() {
             let image = volumes.place(volume).file(IMAGE);
             let used = Device::find(&image).ok().flatten().filter(|device| device.is_mounted());
             if let Some(Ok(root)) = used.map(|device| device.root()) {
                 thaw(root);
             }
+        }
+        if volumes.places().iter().any(|place| place.file(DIRTY).exists()) {
+            // The kernel's buffer has been filling since the previous daemon exited.
+            volumes.tracer();
         }
         volumes
     }
@@ -170,8 +185,12 @@ impl HostVolumes {
         Ok(names.iter().filter_map(|name| name.to_str()?.parse().ok()).collect())
     }
 
+    fn places(&self) -> Vec<VolumeDir> {
+        self.list().unwrap_or_default().into_iter().map(|volume| self.place(volume)).collect()
+    }
+
     fn tracer(&self) -> Option<SharedTracer> {
-        let open = || match Tracer::open(&self.name) {
+        let open = || match Tracer::open(&self.name, &self.root, &self.places()) {
             Ok(tracer) => {
                 let tracer = Arc::new(Mutex::new(tracer));
                 tokio::spawn(listen(Arc::downgrade(&tracer)));
@@ -179,6 +198,7 @@ impl HostVolumes {
             }
             Err(error) => {
                 tracing::warn!(%error, "the kernel does not tell what is written: each round of copies reads whole volumes");
+                self.places().iter().for_each(|place| drop(place.remove(DIRTY)));
                 None
             }
         };
@@ -279,7 +299,11 @@ impl HostVolumes {
 impl HostVolumes {
     /// Extends a file system to its requested size if possible. The caller excludes other work on the volume.
     async fn fit(&self, volume: VolumeId, size: u64) {
-        match check::grow(&self.place(volume), size).await {
+        let resized = async {
+            self.prepare_resize(volume).await?;
+            check::grow(&self.place(volume), size).await
+        };
+        match resized.await {
             Ok((grown, mended)) => {
                 self.known(volume).note(mended);
                 tracing::debug!(volume = %volume.short(), grown, "a volume is to grow");
@@ -378,6 +402,9 @@ impl ReceivingCopy {
             // The home continues meanwhile.
             return Ok(coming.on(Incoming::settle).await?.0);
         }
+        if kind == CheckChunksV1::TYPE {
+            return self.check(stream::decode(frame)?, home).await;
+        }
         if kind == LookV1::TYPE {
             let LookV1 { pieces } = stream::decode(frame)?;
             let count = pieces.len();
@@ -430,10 +457,15 @@ impl Volumes for HostVolumes {
     }
 
     async fn attach(&self, volume: VolumeId, copied: bool) -> Result<Attached, VolumeError> {
-        let tracer = copied.then(|| self.tracer());
+        let (tracer, can_verify) = (copied.then(|| self.tracer()), self.handles_damage());
         let attached = self.with(volume, move |place, live| {
             if let Some(tracer) = &tracer {
-                live.watch(place, tracer.as_ref())?;
+                let log = fs::File::open(place.file(DIRTY));
+                integrity::start_tracing(place, live, tracer.as_ref(), can_verify)?;
+                // If the disk fails and is mounted again, the log must not claim that the volume was unused.
+                log.iter().try_for_each(fs::File::sync_data)?;
+            } else if live.watch.is_none() {
+                place.remove(DIRTY)?;
             }
             live.begun = None;
             let (device, note) = (live.open(place)?, place.note()?);
@@ -450,11 +482,17 @@ impl Volumes for HostVolumes {
     }
 
     async fn join(&self, volume: VolumeId, node: NodeId, copy: Pipe) -> Result<(), VolumeError> {
-        let (known, tracer) = (self.known(volume), self.tracer());
+        let (known, tracer, can_verify) = (self.known(volume), self.tracer(), self.handles_damage());
         let live = known.live.clone().lock_owned().await;
-        let watched = self.on(volume, live, move |place, live| Ok(live.watch(place, tracer.as_ref())?));
+        self.check_undamaged(volume).await?;
+        let watched = self.on(volume, live, move |place, live| {
+            Ok(integrity::start_tracing(place, live, tracer.as_ref(), can_verify)?)
+        });
         let ((), mut live) = watched.await?;
-        let joined = live.join(node, copy, &mut known.hurry.subscribe()).await;
+        let mut joined = live.join(node, copy, &mut known.hurry.subscribe()).await;
+        if joined.is_ok() {
+            joined = self.verify_primary(volume, &mut live, node).await;
+        }
         if joined.is_err() {
             // Releases the device, which was opened only for this copy.
             drop(live.leave(node));
@@ -462,26 +500,47 @@ impl Volumes for HostVolumes {
         joined
     }
 
-    async fn round(&self, volume: VolumeId, stamp: Stamp) -> Result<Round, VolumeError> {
-        let known = self.known(volume);
-        let mut live = known.live.clone().lock_owned().await;
-        let round = live.round(&self.place(volume), stamp, &mut known.hurry.subscribe()).await?;
-        Ok(live.told(round))
+    async fn round_set(&self, set: &super::SetRound<'_>) -> Result<Vec<Round>, VolumeError> {
+        self.send_set(set).await
     }
 
     async fn compare(&self, volume: VolumeId) -> Result<Compared, VolumeError> {
         let known = self.known(volume);
         let mut progress = known.progress.lock().await;
         let pace = || self.pace.lock().unwrap_or_else(PoisonError::into_inner);
-        let begun = boottime();
-        if !progress.values().any(Progress::is_urgent) && !pace().is_due(begun) {
+        if !progress.values().any(Progress::is_urgent) && !pace().is_due(boottime()) {
             return Ok(Compared::default());
         }
         let mut live = known.live.clone().lock_owned().await;
-        let compared = live.compare(&mut progress, &mut known.hurry.subscribe()).await;
+        let begun = boottime();
+        let compared = live.compare(&mut progress, self.handles_damage(), &mut known.hurry.subscribe()).await;
         let now = boottime();
         pace().took(now.saturating_sub(begun), now);
-        compared
+        let compared = compared?;
+        if compared.own > 0 && self.handles_damage() {
+            self.mark_corrupt(volume, compared.own).await?;
+        }
+        Ok(compared)
+    }
+
+    fn set_feature_level(&self, level: u32) {
+        self.handles_damage.store(level >= VOLUME_DAMAGE_LEVEL, Ordering::Relaxed);
+    }
+
+    async fn verify(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
+        self.verify_copy(volume, epoch).await
+    }
+
+    async fn damage(&self, volume: VolumeId) -> Option<Damage> {
+        self.find_damage(volume).await.ok()?
+    }
+
+    async fn accept_damage(&self, volume: VolumeId) -> Result<(), VolumeError> {
+        let accepted = self.with(volume, move |place, live| {
+            live.close();
+            Ok(damage::clear(place)?)
+        });
+        accepted.await.map(drop)
     }
 
     async fn ailing(&self, volume: VolumeId) -> Option<String> {
@@ -492,7 +551,7 @@ impl Volumes for HostVolumes {
                 Some(found) if found.has_errors => Some(ERRORS.to_owned()),
                 // While it is mounted, the kernel may be writing the superblock.
                 Some(found) if !found.is_whole && !is_in_use(&place).ok()? => Some(ERRORS.to_owned()),
-                Some(_) => None,
+                Some(_) => place.truncation(),
                 None => Some("there is no file system in its file".to_owned()),
             }
         });
@@ -545,7 +604,7 @@ impl Volumes for HostVolumes {
         stream::flush(&mut home.writer).await?;
         let mut coming = ReceivingCopy { copy, turn, live: self.known(volume).live.clone(), pace: self.pace.clone() };
         while let Some(frame) = read_frame(&mut home.reader, ROUND_MAX).await? {
-            coming = match coming.hear(&frame, &mut home, &mut *room).await {
+            coming = match self.dispatch(coming, &frame, &mut home, &mut *room).await {
                 Err(error) if error.is_disk_full() => {
                     // The home gets the reason even if freeing the space fails.
                     let _ = self.make_room(volume, turn).await;
@@ -597,8 +656,7 @@ impl Volumes for HostVolumes {
     }
 
     async fn tidy(&self, before_ms: u64) {
-        let places: Vec<VolumeDir> =
-            self.list().unwrap_or_default().into_iter().map(|volume| self.place(volume)).collect();
+        let places = self.places();
         let tidied = blocking(move || places.iter().try_for_each(|place| place.tidy(before_ms))).await;
         if let Err(error) | Ok(Err(error)) = tidied {
             tracing::warn!(%error, "a damaged file system that was set aside stays");
@@ -627,6 +685,15 @@ impl Volumes for HostVolumes {
     async fn describe(&self, volume: VolumeId, about: About) -> Result<(), VolumeError> {
         let described = self.with(volume, move |place, _| Ok(kept::describe(place, &about)?));
         described.await.map(drop)
+    }
+
+    async fn save_record(&self, record: VolumeRecord) -> Result<(), VolumeError> {
+        self.with(record.id, move |dir, _| Ok(kept::save_record(dir, &record)?)).await.map(drop)
+    }
+
+    async fn kept_record(&self, id: VolumeId) -> Option<VolumeRecord> {
+        let root = self.root.clone();
+        blocking(move || kept::saved_record(&root, id)).await.ok()?
     }
 
     async fn kept(&self) -> Result<Vec<Kept>, VolumeError> {

@@ -4,6 +4,7 @@
 //! <data>/volumes/<id>/image    the file system, a sparse file
 //!                     note     framed VolumeNote: epoch and moment of the content
 //!                     round    blocks that a copy has received since its last moment
+//!                     decision commits the rounds of a volume set; one file, linked into all its directories
 //!                     damaged  a file system that could not be repaired, and was replaced by a copy
 //! ```
 #![expect(clippy::disallowed_methods, reason = "volumes are files of the host, below the seam of volumes")]
@@ -31,6 +32,14 @@ use crate::tree::flush;
 pub const IMAGE: &str = "image";
 /// A complete update of a copy that is being put into the image; a framed Commit, written by versions before 0.4.
 pub const COMMIT: &str = "commit";
+/// The block checksums of a copy.
+pub const CHECKSUMS: &str = "checksums";
+/// The dirty log of a primary.
+pub const DIRTY: &str = "dirty";
+/// Marks an image with corrupt blocks.
+pub const CORRUPT: &str = "corrupt";
+/// Marks an image that may have been modified outside its device.
+pub const UNVERIFIED: &str = "unverified";
 const NOTE: &str = "note";
 /// A file system that cannot be mounted.
 const DAMAGED: &str = "damaged";
@@ -103,11 +112,11 @@ impl VolumeDir {
     /// # Errors
     /// When the disk refuses; then the file is either the old one or the new one.
     pub fn write<T: Record>(&self, name: &str, record: &T) -> io::Result<()> {
-        self.write_of(name, record, None)
+        self.write_of(name, record, Vec::new())
     }
 
     /// The same for a record that describes a file's content, which is flushed as well.
-    fn write_of<T: Record>(&self, name: &str, record: &T, of: Option<File>) -> io::Result<()> {
+    fn write_of<T: Record>(&self, name: &str, record: &T, of: Vec<File>) -> io::Result<()> {
         let temporary = self.file("tmp");
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
         file.write_all(&wire::encode(record))?;
@@ -127,7 +136,7 @@ impl VolumeDir {
     }
 
     /// Whether there is a note that cannot be read.
-    fn has_bad_note(&self) -> bool {
+    pub fn has_bad_note(&self) -> bool {
         self.read::<VolumeNote>(NOTE).is_err_and(|error| error.kind() == io::ErrorKind::InvalidData)
     }
 
@@ -153,9 +162,7 @@ impl VolumeDir {
         let is_still = note.stamp.is_some() && commit.is_none();
         let damage = match found {
             _ if note.epoch == 0 => None,
-            Some(found) if found.bytes > length => {
-                Some(format!("its file has {} of {}", human::bytes(length), human::bytes(found.bytes)))
-            }
+            Some(found) if found.bytes > length => self.truncation(),
             Some(found) if is_still && !found.is_whole => Some("its superblock is damaged".to_owned()),
             None if is_still || length <= superblock::AT => Some("there is no file system in its file".to_owned()),
             _ => None,
@@ -195,9 +202,8 @@ impl VolumeDir {
     /// When the disk cannot be read.
     pub fn is_at(&self) -> io::Result<Option<Stamp>> {
         let Some(stamp) = self.note()?.stamp else { return Ok(None) };
-        let modified = |name: &str| fs::metadata(self.file(name))?.modified();
         // If the image was modified after the note, the note does not describe it any more.
-        Ok((modified(IMAGE)? <= modified(NOTE)?).then_some(stamp))
+        Ok((!self.is_modified_after(NOTE)?).then_some(stamp))
     }
 
     /// Writes the note of the content.
@@ -208,12 +214,42 @@ impl VolumeDir {
         self.write(NOTE, &note)
     }
 
-    /// Writes the note of an image that was changed, and flushes the image.
+    /// Writes the note of an image that was changed, and flushes the image and its checksums.
     ///
     /// # Errors
     /// When the disk refuses.
     pub fn set_note_of(&self, note: VolumeNote, image: File) -> io::Result<()> {
-        self.write_of(NOTE, &note, Some(image))
+        let files = match File::open(self.file(CHECKSUMS)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => vec![image],
+            checksums => vec![image, checksums?],
+        };
+        self.write_of(NOTE, &note, files)
+    }
+
+    /// Removes a file if it exists.
+    pub fn remove(&self, name: &str) -> io::Result<()> {
+        match fs::remove_file(self.file(name)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Requires a comparison with a copy before the next sync.
+    pub fn mark_unverified(&self) -> io::Result<()> {
+        File::create(self.file(UNVERIFIED)).map(drop)
+    }
+
+    /// Whether the image was modified after this file.
+    pub fn is_modified_after(&self, name: &str) -> io::Result<bool> {
+        let modified = |name: &str| fs::metadata(self.file(name))?.modified();
+        Ok(modified(IMAGE)? > modified(name)?)
+    }
+
+    /// Describes an image that is shorter than its file system.
+    pub fn truncation(&self) -> Option<String> {
+        let (length, found) = self.superblock().ok()?;
+        let bytes = found?.bytes;
+        (bytes > length).then(|| format!("its file has {} of {}", human::bytes(length), human::bytes(bytes)))
     }
 
     /// Disk space that the file system takes, in bytes.
@@ -292,6 +328,7 @@ impl VolumeDir {
         let make = || -> io::Result<()> {
             let new = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
             new.set_len(size)?;
+            self.remove(DIRTY)?;
             // The file is sparse: its zeros need not be written, now or later.
             let empty = "nodiscard,lazy_itable_init=1,lazy_journal_init=1";
             run("mkfs.ext4", &["-q", "-F", "-b", "4096", "-m", "0", "-e", "remount-ro", "-E", empty], &path, &[0])?;

@@ -3,6 +3,9 @@
 //!
 //! The beginning of a write would be too early: the block may be read before the write reaches the disk, and no further
 //! event follows. The kernel's buffer is limited: when events are lost or cannot be read, every block counts as written.
+//!
+//! The instance outlives the daemon while a volume is in use, so the kernel keeps recording during a restart. Events that
+//! were already read are in the volumes' dirty logs.
 #![expect(unsafe_code, reason = "one system call that no library wraps")]
 
 use std::collections::BTreeMap;
@@ -10,15 +13,23 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
+use fabric::ids::Digest;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, mkdirat, openat, unlinkat};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
 use super::blocks::{BLOCK, Blocks};
-use super::device::MAJOR;
+use super::device::{Device, MAJOR};
+use super::dirty::DirtyLog;
+use super::place::VolumeDir;
 
-/// Buffer for events of each processor, in KiB: some ten thousand writes between two reads.
-const BUFFER_KIB: &str = "2048";
+mod logging;
+
+/// Minimum event buffer per processor, in KiB: some ten thousand writes between two reads.
+const BUFFER_KIB: usize = 2048;
+/// Minimum for all processors together. The buffer has to hold all writes during a daemon restart.
+const TOTAL_BUFFER_KIB: usize = 16 << 10;
 const EVENT: &str = "events/block/block_rq_complete";
 /// Sectors of a block.
 const SECTORS: u64 = BLOCK / 512;
@@ -29,6 +40,9 @@ struct DeviceWrites {
     blocks: Blocks,
     /// Some writes may be missing.
     lost: bool,
+    log: Option<DirtyLog>,
+    /// Nothing queries the device. It is only logged, until it is detached.
+    is_released: bool,
 }
 
 /// Receives the events for this node.
@@ -44,6 +58,8 @@ pub struct Tracer {
     /// The beginning of a line that was not read completely yet.
     rest: Vec<u8>,
     devices: BTreeMap<u32, DeviceWrites>,
+    /// The number of events read from the instance, by any daemon; `None` if the kernel does not count them.
+    cursor: Option<u64>,
 }
 
 /// The meaning of a line in the trace.
@@ -103,13 +119,22 @@ fn barrier(command: libc::c_int) -> io::Result<libc::c_long> {
 
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
-/// Removes instances of killed daemons, to which the kernel would go on writing. It refuses to remove those of running
-/// ones.
-fn tidy(place: &OwnedFd) -> io::Result<()> {
+/// The start of the instance name of the node whose volumes are in `root`.
+fn prefix(root: &Path) -> String {
+    format!("smartnode.{:.16}.", Digest::of(root.as_os_str().as_encoded_bytes()).to_string())
+}
+
+/// Removes instances of other stopped daemons, unless one of their volumes is still in use. The kernel refuses to remove
+/// those of running daemons.
+fn tidy(place: &OwnedFd, own: &str) -> io::Result<()> {
+    let files = Device::backing_files()?;
+    let in_use: Vec<String> = files.iter().filter_map(|image| image.ancestors().nth(2)).map(prefix).collect();
     let instances = openat(place, "instances", DIRECTORY, Mode::empty())?;
     for entry in Dir::read_from(&instances)? {
         let entry = entry?;
-        if entry.file_name().to_bytes().starts_with(b"smartnode-") {
+        let name = entry.file_name().to_string_lossy();
+        let is_needed = name == own || in_use.iter().any(|prefix| name.starts_with(prefix));
+        if (name.starts_with("smartnode.") || name.starts_with("smartnode-")) && !is_needed {
             let _ = unlinkat(&instances, entry.file_name(), AtFlags::REMOVEDIR);
         }
     }
@@ -147,24 +172,31 @@ const MEMBARRIER_CMD_QUERY: libc::c_int = 0;
 const MEMBARRIER_CMD_GLOBAL: libc::c_int = 1;
 
 impl Tracer {
-    /// Starts to receive events; `name` is unique to this node.
+    /// Starts to receive events; `name` is unique to this node. Resumes the dirty logs of `volumes`, which are in `root`.
     ///
     /// # Errors
     /// When the kernel of this host cannot report writes reliably.
-    pub fn open(name: &str) -> io::Result<Self> {
+    pub fn open(name: &str, root: &Path, volumes: &[VolumeDir]) -> io::Result<Self> {
         if barrier(MEMBARRIER_CMD_QUERY)? & libc::c_long::from(MEMBARRIER_CMD_GLOBAL) == 0 {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let context = fsopen("tracefs", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_create(&context)?;
         let place = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-        tidy(&place)?;
+        let name = prefix(root) + name;
+        tidy(&place, &name)?;
         // Another node that is starting may remove the instance as a leftover before it is open.
-        let (instance, events) = hold(&place, name).or_else(|_| hold(&place, name))?;
+        let (instance, events) = hold(&place, &name).or_else(|_| hold(&place, &name))?;
         let counts = counts(&instance)?;
         let (rest, devices) = (Vec::new(), BTreeMap::new());
-        let tracer = Tracer { place, name: name.to_owned(), instance, events: Some(events), counts, rest, devices };
-        tracer.set("buffer_size_kb", BUFFER_KIB)?;
+        let mut tracer = Tracer { place, name, instance, events: Some(events), counts, rest, devices, cursor: None };
+        let was_recording = tracer.is_recording()?;
+        tracer.resume_logs(volumes, was_recording)?;
+        if was_recording {
+            return Ok(tracer);
+        }
+        let buffer_kib = BUFFER_KIB.max(TOTAL_BUFFER_KIB / tracer.counts.len().max(1));
+        tracer.set("buffer_size_kb", &buffer_kib.to_string())?;
         // Events of reads are numerous and useless, but some kernels cannot filter them out.
         let (first, end) = (MAJOR << 20, (MAJOR + 1) << 20);
         let of_loops = format!("dev >= {first} && dev < {end}");
@@ -172,6 +204,12 @@ impl Tracer {
         tracer.set(&filter, &format!("{of_loops} && !(rwbs ~ \"R*\")")).or_else(|_| tracer.set(&filter, &of_loops))?;
         tracer.set(&format!("{EVENT}/enable"), "1")?;
         Ok(tracer)
+    }
+
+    fn is_recording(&self) -> io::Result<bool> {
+        let (flags, mut value) = (OFlags::RDONLY | OFlags::CLOEXEC, [0]);
+        File::from(openat(&self.instance, format!("{EVENT}/enable"), flags, Mode::empty())?).read_exact(&mut value)?;
+        Ok(value == *b"1")
     }
 
     fn set(&self, file: &str, value: &str) -> io::Result<()> {
@@ -183,12 +221,14 @@ impl Tracer {
     pub fn watch(&mut self, device: u32) {
         // Earlier writes belong to another volume that used this device, which may have had blocks that this one lacks.
         self.hear();
-        self.devices.insert(device, DeviceWrites::default());
+        self.close_detached_logs();
+        let log = self.devices.remove(&device).and_then(|writes| writes.log);
+        self.devices.insert(device, DeviceWrites { log, ..DeviceWrites::default() });
     }
 
-    /// Stops recording them.
+    /// Stops recording them once the device is detached.
     pub fn forget(&mut self, device: u32) {
-        self.devices.remove(&device);
+        self.devices.entry(device).and_modify(|writes| writes.is_released = true);
     }
 
     /// Reads the events so far, if any device is watched. Must be called regularly, so that the kernel's buffer does not
@@ -196,10 +236,17 @@ impl Tracer {
     pub fn attend(&mut self) {
         if !self.devices.is_empty() {
             self.listen();
+            self.close_detached_logs();
+            self.compact_logs();
         }
     }
 
     fn listen(&mut self) {
+        self.read_events();
+        self.save_logs();
+    }
+
+    fn read_events(&mut self) {
         let mut bytes = vec![0; 64 << 10];
         while let Some(events) = &mut self.events {
             match events.read(&mut bytes) {
@@ -222,6 +269,7 @@ impl Tracer {
                         let Some(written) = self.devices.get_mut(&device) else { continue };
                         let (start, end) = (first / SECTORS, first.saturating_add(sectors).div_ceil(SECTORS));
                         written.blocks.insert(start, end - start);
+                        written.log.iter_mut().for_each(|log| log.written(start, end - start));
                     }
                 }
             }
@@ -229,7 +277,10 @@ impl Tracer {
     }
 
     fn lose(&mut self) {
-        self.devices.values_mut().for_each(|written| written.lost = true);
+        for written in self.devices.values_mut() {
+            written.lost = true;
+            written.log.iter_mut().for_each(DirtyLog::overflow);
+        }
     }
 
     /// For each processor, the numbers of recorded and of read events; none when the kernel does not count them.
@@ -264,18 +315,23 @@ impl Tracer {
     /// write that ended before this call.
     pub fn take(&mut self, device: u32) -> Option<Blocks> {
         self.hear();
-        let Some(written) = self.devices.get_mut(&device).map(std::mem::take) else {
+        let Some(written) = self.devices.get_mut(&device) else {
             // Another volume that used the device before has stopped watching it only now. From here on it is watched
             // again.
             self.watch(device);
             return None;
         };
-        (!written.lost).then_some(written.blocks)
+        let blocks = std::mem::take(&mut written.blocks);
+        (!std::mem::take(&mut written.lost)).then_some(blocks)
     }
 }
 
 impl Drop for Tracer {
     fn drop(&mut self) {
+        self.close_detached_logs();
+        if self.devices.values().any(|writes| writes.log.is_some()) {
+            return;
+        }
         // Otherwise the kernel would go on recording events that are never read.
         let _ = self.set(&format!("{EVENT}/enable"), "0");
         self.events = None;

@@ -1,0 +1,254 @@
+//! Block checksums of a copy, computed from the data as it is received. They let a node verify its copy without the
+//! primary, and show which side is corrupt when the two differ.
+//!
+//! The file is sparse: a header, then eight bytes per block. The header names the checkpoint that the checksums describe,
+//! so they expire when a machine or an earlier version changes the image.
+#![expect(clippy::disallowed_methods, reason = "volumes are files of the host, below the seam of volumes")]
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+
+use fabric::ids::Digest;
+use fabric::{records, wire};
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::blocks::BLOCK;
+use super::image::{Image, PIECE, digest};
+use super::messages::{Stamp, StampV1};
+use super::place::{CHECKSUMS, IMAGE, VolumeDir};
+use crate::zeros::is_zero;
+
+type Checksum = [u8; 8];
+const UNKNOWN: Checksum = [0; 8];
+const ZEROS: Checksum = [1; 8];
+
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct ChecksumHeaderV1 {
+    current: Option<StampV1>,
+    /// Also valid: after a crash the note may still name this checkpoint, and the sync is then applied again.
+    previous: Option<StampV1>,
+    /// The image started empty, so a block without a checksum must be zeros.
+    is_complete: bool,
+}
+
+/// Asks a copy to check chunks against its checksums. Needs feature level 5.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct CheckChunksV1 {
+    /// Chunks that match the primary, with their digests. The copy adds any missing checksums.
+    pub matching: Vec<(u64, Digest)>,
+    /// Chunks that differ from the primary.
+    pub differing: Vec<u64>,
+}
+
+/// The response to [`CheckChunksV1`]. Chunks without checksums are in neither list.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct CheckedChunksV1 {
+    /// Differing chunks that are unchanged since they were received.
+    pub intact: Vec<u64>,
+    /// Differing chunks that fail their checksums.
+    pub corrupt: Vec<u64>,
+}
+
+records!(ChecksumHeaderV1 = (604, 1), CheckChunksV1 = (605, 1), CheckedChunksV1 = (606, 1));
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Integrity {
+    Intact,
+    Unknown,
+    Corrupt,
+}
+
+fn checksum(block: &[u8]) -> Checksum {
+    if is_zero(block) { ZEROS } else { Digest::of(block).0.first_chunk().copied().unwrap_or(UNKNOWN) }
+}
+
+fn offset(block: u64) -> u64 {
+    BLOCK + block * size_of::<Checksum>() as u64
+}
+
+/// The number of blocks in a chunk; 0 beyond the end of the image.
+fn blocks_in(image: &Image, chunk: u64) -> io::Result<u64> {
+    Ok(PIECE.min(image.blocks()?.saturating_sub(chunk.saturating_mul(PIECE))))
+}
+
+/// The checksum file of one copy.
+#[derive(Debug)]
+pub struct Checksums {
+    file: File,
+    header: ChecksumHeaderV1,
+}
+
+impl Checksums {
+    /// Opens the checksums of the copy at `stamp`, if there are any.
+    pub fn find(place: &VolumeDir, stamp: Stamp) -> Option<Self> {
+        let file = OpenOptions::new().read(true).write(true).open(place.file(CHECKSUMS)).ok()?;
+        let mut frame = wire::encode(&ChecksumHeaderV1::default());
+        file.read_exact_at(&mut frame, 0).ok()?;
+        let header: ChecksumHeaderV1 = wire::decode(&frame).ok()?;
+        let is_valid = [header.current, header.previous].contains(&Some(stamp));
+        is_valid.then_some(Checksums { file, header: ChecksumHeaderV1 { current: Some(stamp), ..header } })
+    }
+
+    /// Like [`Checksums::find`], but falls back to a new file. `stamp` is `None` for an incomplete copy.
+    pub fn open(place: &VolumeDir, stamp: Option<Stamp>) -> io::Result<Self> {
+        if let Some(found) = stamp.and_then(|stamp| Self::find(place, stamp)) {
+            return Ok(found);
+        }
+        place.remove(CHECKSUMS)?;
+        let path = place.file(CHECKSUMS);
+        let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
+        let is_complete = fs::metadata(place.file(IMAGE))?.len() == 0;
+        let header = ChecksumHeaderV1 { current: stamp, previous: None, is_complete };
+        file.write_all_at(&wire::encode(&header), 0)?;
+        Ok(Checksums { file, header })
+    }
+
+    /// Records blocks that are written to the image; without `bytes` they are zeros.
+    pub fn record(&self, first: u64, count: u32, bytes: Option<&[u8]>) -> io::Result<()> {
+        let sums = match bytes {
+            Some(bytes) => bytes.chunks(BLOCK as usize).map(checksum).collect(),
+            None => vec![ZEROS; count as usize],
+        };
+        self.file.write_all_at(sums.as_flattened(), offset(first))
+    }
+
+    /// Assigns the checksums to the next checkpoint. [`VolumeDir::set_note_of`] flushes them with the image.
+    pub fn advance(&mut self, stamp: Stamp) -> io::Result<()> {
+        self.header.previous = self.header.current.replace(stamp);
+        self.file.write_all_at(&wire::encode(&self.header), 0)
+    }
+
+    fn stored(&self, chunk: u64, count: u64) -> io::Result<Vec<Checksum>> {
+        let (mut sums, start) = (vec![UNKNOWN; count as usize], offset(chunk * PIECE));
+        let bytes = sums.as_flattened_mut();
+        let length = self.file.metadata()?.len().saturating_sub(start).min(bytes.len() as u64);
+        self.file.read_exact_at(&mut bytes[..length as usize], start)?;
+        Ok(sums)
+    }
+
+    /// Adds the missing checksums of a chunk, provided that it has the primary's digest.
+    pub fn backfill(&self, image: &Image, chunk: u64, expected: Digest) -> io::Result<()> {
+        if self.header.is_complete || expected == Digest::default() {
+            return Ok(());
+        }
+        let count = blocks_in(image, chunk)?;
+        if count == 0 || !self.stored(chunk, count)?.contains(&UNKNOWN) {
+            return Ok(());
+        }
+        let bytes = image.read(chunk * PIECE, count)?;
+        if digest(&bytes) == expected { self.record(chunk * PIECE, count as u32, Some(&bytes)) } else { Ok(()) }
+    }
+
+    fn integrity(&self, image: &Image, chunk: u64) -> io::Result<Integrity> {
+        let count = blocks_in(image, chunk)?;
+        if count == 0 {
+            return Ok(Integrity::Unknown);
+        }
+        let (first, stored) = (chunk * PIECE, self.stored(chunk, count)?);
+        if is_zero(stored.as_flattened()) {
+            if !self.header.is_complete {
+                return Ok(Integrity::Unknown);
+            }
+            if image.is_hole(first * BLOCK, (first + count) * BLOCK) {
+                return Ok(Integrity::Intact);
+            }
+        }
+        let bytes = match image.read(first, count) {
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => return Ok(Integrity::Corrupt),
+            read => read?,
+        };
+        let mut integrity = Integrity::Intact;
+        for (block, stored) in bytes.chunks(BLOCK as usize).zip(stored) {
+            match stored {
+                UNKNOWN if !self.header.is_complete => integrity = Integrity::Unknown,
+                UNKNOWN if is_zero(block) => {}
+                stored if stored == checksum(block) => {}
+                _ => return Ok(Integrity::Corrupt),
+            }
+        }
+        Ok(integrity)
+    }
+
+    /// Serves a request of the primary.
+    pub fn check(&self, image: &Image, request: &CheckChunksV1) -> io::Result<CheckedChunksV1> {
+        request.matching.iter().try_for_each(|(chunk, digest)| self.backfill(image, *chunk, *digest))?;
+        let mut checked = CheckedChunksV1::default();
+        for chunk in &request.differing {
+            match self.integrity(image, *chunk)? {
+                Integrity::Intact => checked.intact.push(*chunk),
+                Integrity::Corrupt => checked.corrupt.push(*chunk),
+                Integrity::Unknown => {}
+            }
+        }
+        Ok(checked)
+    }
+
+    /// Reads the whole copy, and returns the byte offset of its first corrupt chunk.
+    pub fn first_corrupt(&self, image: &Image) -> io::Result<Option<u64>> {
+        for chunk in 0..image.blocks()?.div_ceil(PIECE) {
+            if self.integrity(image, chunk)? == Integrity::Corrupt {
+                return Ok(Some(chunk * PIECE * BLOCK));
+            }
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DATA: [u8; BLOCK as usize] = [7; BLOCK as usize];
+
+    fn stamp(nonce: u64) -> Stamp {
+        Stamp { epoch: 1, at_ms: 0, nonce }
+    }
+
+    fn empty_copy() -> (tempfile::TempDir, VolumeDir, File, Image) {
+        let directory = tempfile::tempdir().unwrap();
+        let place = VolumeDir(directory.path().to_owned());
+        let (file, image) = (File::create(place.file(IMAGE)).unwrap(), Image::open(&place.file(IMAGE)).unwrap());
+        (directory, place, file, image)
+    }
+
+    #[test]
+    fn lost_and_stray_blocks_are_detected() {
+        let (_directory, place, file, image) = empty_copy();
+        let sums = Checksums::open(&place, None).unwrap();
+        file.set_len(4 << 20).unwrap();
+        file.write_all_at(&DATA, 1 << 20).unwrap();
+        sums.record(PIECE, 1, Some(&DATA)).unwrap();
+        assert_eq!(sums.first_corrupt(&image).unwrap(), None);
+        file.write_all_at(b"x", 3 << 20).unwrap();
+        assert_eq!(sums.first_corrupt(&image).unwrap(), Some(3 << 20));
+        file.set_len(0).unwrap();
+        file.set_len(4 << 20).unwrap();
+        assert_eq!(sums.first_corrupt(&image).unwrap(), Some(1 << 20));
+    }
+
+    #[test]
+    fn checksums_expire_with_their_checkpoint() {
+        let (_directory, place, ..) = empty_copy();
+        let mut sums = Checksums::open(&place, None).unwrap();
+        (1..=3).for_each(|nonce| sums.advance(stamp(nonce)).unwrap());
+        let found = [1, 2, 3, 4].map(|nonce| Checksums::find(&place, stamp(nonce)).is_some());
+        assert_eq!(found, [false, true, true, false]);
+    }
+
+    #[test]
+    fn an_old_copy_gains_checksums_only_where_it_matches_the_primary() {
+        let (_directory, place, file, image) = empty_copy();
+        file.write_all_at(&DATA, 0).unwrap();
+        let sums = Checksums::open(&place, Some(stamp(1))).unwrap();
+        let check = |digest| {
+            let request =
+                CheckChunksV1 { matching: vec![(0, digest), (u64::MAX, digest)], differing: vec![0, u64::MAX] };
+            sums.check(&image, &request).unwrap()
+        };
+        assert_eq!(check(Digest::of(b"other")), CheckedChunksV1::default());
+        assert_eq!(check(Digest::of(&DATA)).intact, [0]);
+        file.write_all_at(b"x", 9).unwrap();
+        assert_eq!(check(Digest::of(&DATA)).corrupt, [0]);
+    }
+}

@@ -1,0 +1,162 @@
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
+
+use fabric::model::{Beginning, VOLUME_DAMAGE_LEVEL};
+use rustix::fs::{Mode, OFlags, openat};
+
+use super::*;
+use crate::volumes::device::Device;
+use crate::volumes::place::IMAGE;
+use crate::volumes::{Stamp, Volumes};
+
+const VOLUME: VolumeId = VolumeId([7; 16]);
+const COPY: NodeId = NodeId([2; 32]);
+const SIZE: u64 = 32 << 20;
+/// An offset that the file system does not write to in these tests.
+const UNUSED: u64 = 30 << 20;
+
+/// A primary and its only copy.
+struct Pair {
+    primary: HostVolumes,
+    copy: HostVolumes,
+    nonce: u64,
+    directory: tempfile::TempDir,
+}
+
+fn start(directory: &tempfile::TempDir, name: &str) -> HostVolumes {
+    let volumes = HostVolumes::new(directory.path().join(name), name.to_owned());
+    volumes.set_feature_level(VOLUME_DAMAGE_LEVEL);
+    volumes
+}
+
+fn image(node: &HostVolumes) -> File {
+    File::options().read(true).write(true).open(node.place(VOLUME).file(IMAGE)).unwrap()
+}
+
+fn flip(node: &HostVolumes) {
+    image(node).write_all_at(b"x", UNUSED).unwrap();
+    image(node).sync_all().unwrap();
+}
+
+fn is_flipped(node: &HostVolumes) -> bool {
+    fs::read(node.place(VOLUME).file(IMAGE)).unwrap()[UNUSED as usize] != 0
+}
+
+async fn mount(node: &HostVolumes) -> OwnedFd {
+    let _attached = node.attach(VOLUME, true).await.unwrap();
+    Device::of(&node.place(VOLUME).file(IMAGE)).unwrap().root().unwrap()
+}
+
+fn open(root: &OwnedFd, name: &str) -> File {
+    openat(root, name, OFlags::RDWR | OFlags::CREATE | OFlags::SYNC | OFlags::CLOEXEC, Mode::RWXU).unwrap().into()
+}
+
+impl Pair {
+    async fn synced() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let mut pair = Pair { primary: start(&directory, "a"), copy: start(&directory, "b"), nonce: 0, directory };
+        pair.primary.begin(VOLUME, 1, Beginning::Empty, SIZE).await.unwrap();
+        pair.sync(0).await.unwrap();
+        pair
+    }
+
+    fn restart(self, meanwhile: impl FnOnce()) -> Self {
+        let mut tracer = self.primary.tracer().unwrap();
+        drop(self.primary);
+        // Background tasks hold the tracer a little longer.
+        while let Err(shared) = std::sync::Arc::try_unwrap(tracer) {
+            tracer = shared;
+            std::thread::yield_now();
+        }
+        meanwhile();
+        Pair { primary: start(&self.directory, "a"), ..self }
+    }
+
+    async fn sync(&mut self, scrub_steps: usize) -> Result<(), VolumeError> {
+        let [near, far] = <[_; 2]>::from(tokio::io::duplex(1 << 20)).map(|end| {
+            let (reader, writer) = tokio::io::split(end);
+            Pipe { reader: Box::new(reader), writer: Box::new(writer) }
+        });
+        let sending = async {
+            self.primary.join(VOLUME, COPY, near).await?;
+            loop {
+                self.nonce += 1;
+                if self.primary.round(VOLUME, Stamp { epoch: 1, at_ms: 0, nonce: self.nonce }).await?.copies == [COPY] {
+                    break;
+                }
+            }
+            for _ in 0..scrub_steps {
+                self.primary.compare(VOLUME).await?;
+            }
+            self.primary.leave(VOLUME, COPY).await;
+            self.primary.with(VOLUME, |_, _| Ok(())).await.map(drop)
+        };
+        let mut room = |_: u64| -> Option<u64> { None };
+        tokio::join!(sending, self.copy.receive(VOLUME, far, &mut room)).0
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and loop devices"]
+async fn restart_sends_the_writes_of_the_downtime_but_no_flipped_block() {
+    let mut pair = Pair::synced().await;
+    let root = mount(&pair.primary).await;
+    pair.sync(0).await.unwrap();
+    open(&root, "before").write_all(b"before").unwrap();
+    flip(&pair.primary);
+    let mut pair = pair.restart(|| open(&root, "during").write_all(b"during").unwrap());
+    pair.sync(2).await.unwrap();
+    assert!(pair.primary.damage(VOLUME).await.unwrap().is_mountable, "one copy with checksums decides");
+    assert!(matches!(pair.sync(0).await, Err(VolumeError::Damaged(_))));
+    assert!(!is_flipped(&pair.copy));
+
+    pair.copy.verify(VOLUME, 2).await.unwrap();
+    pair.copy.begin(VOLUME, 2, Beginning::Epoch(1), SIZE).await.unwrap();
+    let resumed = mount(&pair.copy).await;
+    for name in ["before", "during"] {
+        let mut text = String::new();
+        open(&resumed, name).read_to_string(&mut text).unwrap();
+        assert_eq!(text, name);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and loop devices"]
+async fn image_modified_at_rest_is_sent_only_after_the_damage_is_accepted() {
+    let mut pair = Pair::synced().await;
+    let touch = |pair: &Pair| {
+        let later = written(&pair.primary.place(VOLUME)).unwrap() + std::time::Duration::from_secs(3_600);
+        image(&pair.primary).set_modified(later).unwrap();
+    };
+    touch(&pair);
+    pair.sync(0).await.expect("a new modification time alone is no damage");
+    flip(&pair.primary);
+    touch(&pair);
+    assert!(matches!(pair.sync(0).await, Err(VolumeError::Damaged(_))));
+    assert!(!is_flipped(&pair.copy));
+    pair.primary.accept_damage(VOLUME).await.unwrap();
+    pair.sync(0).await.unwrap();
+    assert!(is_flipped(&pair.copy));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and loop devices"]
+async fn truncated_primary_is_neither_extended_nor_sent() {
+    let mut pair = Pair::synced().await;
+    image(&pair.primary).set_len(SIZE / 2).unwrap();
+    pair.primary.grow(VOLUME, 2 * SIZE).await.unwrap();
+    assert!(matches!(pair.sync(0).await, Err(VolumeError::Damaged(_))));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and loop devices"]
+async fn corrupt_copy_fails_verification_until_it_is_synced_again() {
+    let mut pair = Pair::synced().await;
+    flip(&pair.copy);
+    assert!(matches!(pair.copy.verify(VOLUME, 2).await, Err(VolumeError::Damaged(_))));
+    pair.sync(0).await.unwrap();
+    pair.copy.verify(VOLUME, 3).await.unwrap();
+    assert!(!is_flipped(&pair.copy));
+}
