@@ -29,11 +29,13 @@ pub const SLOW: &str = "slow";
 pub const BUSY: &str = "busy";
 /// Code of a copy that is kept as it is, since the file system of the volume has errors.
 pub const ERRORS: &str = "errors";
+/// Code of a copy whose node is down. The downtime does not count against the node once it returns.
+pub const NODE_DOWN: &str = "node-down";
 /// Code of a copy whose node has a full disk.
 const FULL: &str = "disk-full";
 
 /// How long a copy may fail to keep up before that is reported, and another node with space gets a copy.
-fn patience_ms(every_ms: u64) -> u64 {
+pub(super) fn patience_ms(every_ms: u64) -> u64 {
     every_ms.saturating_mul(MISSED).clamp(*PATIENCE_MS.start(), *PATIENCE_MS.end())
 }
 
@@ -54,7 +56,7 @@ pub type Lag = LagV1;
 
 /// Whether another node would do better.
 fn is_of_node(code: &str) -> bool {
-    ![BUSY, ERRORS].contains(&code)
+    ![NODE_DOWN, BUSY, ERRORS].contains(&code)
 }
 
 impl LagV1 {

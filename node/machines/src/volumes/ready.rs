@@ -7,9 +7,9 @@ use fabric::rpc::Refusal;
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use smartnode_member::cluster::Cluster;
-use smartnode_storage::volumes::{Attached, VolumeError};
+use smartnode_storage::volumes::{Attached, Damage, VolumeError};
 
-use super::{home_here, outside, used};
+use super::{damage, home_here, outside, used};
 use crate::context::Context;
 
 /// Failure code when a volume of the machine is still being filled from another one: the machine is not at fault.
@@ -34,11 +34,21 @@ pub async fn begin(context: &Context, record: &MachineRecord) -> Result<(), Refu
     volumes.retain(|(_, volume)| volume.options.outside.is_none());
     volumes.sort_by_key(|(_, volume)| volume.id);
     volumes.dedup_by_key(|(_, volume)| volume.id);
+    let group: Vec<VolumeRecord> = context.cluster.ledger.read(|state| {
+        let mounts = state.group(record).into_iter().flat_map(|machine| state.mounts_of(machine));
+        mounts.map(|(_, volume)| volume.clone()).collect()
+    });
+    damage::verify_all(context, group, &|home| !is_moved(record, home)).await?;
     // All are checked, even if one fails: where the machine can continue depends on all that are lost.
     let begun = join_all(volumes.iter().map(|(_, volume)| begin_one(context, record, volume))).await;
     let mut failed: Vec<Refusal> = begun.into_iter().filter_map(Result::err).collect();
     let first = failed.iter().position(|refusal| refusal.code == FILLING).unwrap_or_default();
     if failed.is_empty() { Ok(()) } else { Err(failed.swap_remove(first)) }
+}
+
+/// Whether a move has just brought the current content. Otherwise a new primary resumes from a copy.
+fn is_moved(record: &MachineRecord, home: VolumeHome) -> bool {
+    home.from.is_some() && record.placement.is_some_and(|placement| !placement.fresh)
 }
 
 async fn begin_one(context: &Context, record: &MachineRecord, volume: &VolumeRecord) -> Result<(), Refusal> {
@@ -47,9 +57,7 @@ async fn begin_one(context: &Context, record: &MachineRecord, volume: &VolumeRec
     };
     // Content that has settled was here, so it is required: else the volume would start empty, and its copies after it.
     let begins = if home.settled { Beginning::Epoch(home.epoch) } else { home.begins };
-    // A move has a source and brings the complete content, so there is no age to tell.
-    let is_moved = home.from.is_some() && record.placement.is_some_and(|placement| !placement.fresh);
-    if !home.settled && !is_moved && matches!(begins, Beginning::Epoch(_)) {
+    if !home.settled && !is_moved(record, home) && matches!(begins, Beginning::Epoch(_)) {
         tell_age(context, volume, home).await;
     }
     let (volumes, size) = (&context.hosting.volumes, volume.size_bytes);
@@ -60,9 +68,11 @@ async fn begin_one(context: &Context, record: &MachineRecord, volume: &VolumeRec
     let Err(error) = begun else { return Ok(()) };
     Err(match error {
         VolumeError::NotHere { here, .. } if here < home.epoch && matches!(begins, Beginning::Epoch(_)) => {
-            lose(context, volume, home, "gone from the disk").await
+            damage::lose(context, volume, home, None).await
         }
-        VolumeError::Damaged(damage) => give_up(context, volume, home, &damage).await,
+        VolumeError::Damaged(reason) => {
+            damage::reject(context, volume, home, &Damage { reason, is_mountable: false }).await
+        }
         VolumeError::NotHere { .. } if matches!(begins, Beginning::Volume(_)) => {
             Refusal::new(FILLING, format!("its volume {} has not got its content yet", volume.name))
         }
@@ -80,7 +90,11 @@ async fn tell_age(context: &Context, volume: &VolumeRecord, home: VolumeHome) {
     let copy = held.get(&volume.id).filter(|held| held.epoch != home.epoch);
     let Some(stamp) = copy.and_then(|held| held.stamp) else { return };
     let (cluster, name) = (context.cluster.clone(), volume.name.clone());
-    let told = VolumeCommand::Resume { volume: volume.id, epoch: home.epoch, as_of_ms: stamp.at_ms };
+    let told = VolumeCommand::Resume {
+        volume: volume.id,
+        epoch: home.epoch,
+        as_of_ms: context.cluster.ledger.time_of(stamp.at_ms),
+    };
     // The machine does not wait for that.
     tokio::spawn(async move {
         if let Err(refusal) = cluster.submit(Command::Volume(Box::new(told))).await {
@@ -89,47 +103,13 @@ async fn tell_age(context: &Context, volume: &VolumeRecord, home: VolumeHome) {
     });
 }
 
-/// Replaces content that cannot be repaired by the copy of another node, if there is one; gives why the machine does
-/// not start here. The damaged content stays on the disk.
-async fn give_up(context: &Context, volume: &VolumeRecord, home: VolumeHome, damage: &str) -> Refusal {
-    let (me, name) = (context.cluster.me, &volume.name);
-    let has_copy = volume.copies.iter().any(|copy| copy.node != me && copy.epoch == home.epoch);
-    if home.settled && has_copy {
-        return match context.hosting.volumes.set_aside(volume.id).await {
-            Ok(()) => lose(context, volume, home, &format!("damaged ({damage}) on the disk")).await,
-            Err(error) => error.into(),
-        };
-    }
-    let helps = "go back to a snapshot (smartnode snapshot restore) or to a backup (smartnode volume restore)";
-    Refusal::new("damaged", format!("its volume {name} is damaged, and no other node has a copy: {helps}. {damage}"))
-}
-
-/// Tells the ledger that the content of a volume is not on this disk any more, so that a copy can replace it; gives why
-/// the machine does not start here.
-async fn lose(context: &Context, volume: &VolumeRecord, home: VolumeHome, how: &str) -> Refusal {
-    let (cluster, name) = (&context.cluster, &volume.name);
-    if !home.lost {
-        let told = VolumeCommand::Lost { volume: volume.id, epoch: home.epoch };
-        if let Err(refusal) = cluster.submit(Command::Volume(Box::new(told))).await {
-            tracing::warn!(volume = %name, reason = %refusal, "the others do not know yet that a volume is lost here");
-        }
-    }
-    let words = format!("the content of its volume {name} is {how} of {}", cluster.name);
-    let mut holders = volume.copies.iter().map(|copy| copy.node).chain(home.from).filter(|node| *node != cluster.me);
-    let more = match holders.next() {
-        Some(holder) => format!("it goes on with the copy on {}", cluster.node_name(holder)),
-        None => "no other node has a copy; is `volumes` of its data directory mounted?".to_owned(),
-    };
-    Refusal::new("volume", format!("{words}: {more}"))
-}
-
 /// Attaches a volume for a machine, and reports a repair of its file system.
 async fn give(context: &Context, volume: &VolumeRecord) -> Result<Attached, Refusal> {
     let attached = match context.hosting.volumes.attach(volume.id, volume.copies_wanted > 0).await {
-        Err(VolumeError::Damaged(damage)) => {
+        Err(VolumeError::Damaged(reason)) => {
             let home = home_here(&context.cluster, volume);
             let home = home.ok_or_else(|| Refusal::new("volume", format!("its volume {} has left", volume.name)))?;
-            return Err(give_up(context, volume, home, &damage).await);
+            return Err(damage::reject(context, volume, home, &Damage { reason, is_mountable: false }).await);
         }
         attached => attached?,
     };

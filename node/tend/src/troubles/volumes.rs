@@ -16,8 +16,27 @@ fn content(wished: &State, volume: &VolumeRecord, home: VolumeHome) -> Option<(&
         (false, false) => return None,
     };
     // A machine that uses it goes on with a copy.
-    let is_saved = volume.copies.iter().any(|copy| wished.nodes.contains_key(&copy.node));
+    let is_saved =
+        volume.copies.iter().map(|copy| copy.node).chain(home.from).any(|node| wished.nodes.contains_key(&node));
     (!is_saved).then(|| ("lost", format!("{gone}, and no other node has a copy")))
+}
+
+/// The alert for a damaged primary. It lasts until the content is replaced or accepted.
+fn damage(state: &State, volume: &VolumeRecord, home: VolumeHome) -> Option<Trouble> {
+    let damage = volume.damage()?;
+    let (copy, verb) = match state.resume_plan(volume).nodes.first() {
+        Some(node) => (format!("{} has a copy", state.name_of(*node)), "repair"),
+        None => ("no other node has a copy".to_owned(), "inspect"),
+    };
+    Some(Trouble {
+        kind: TroubleKind::Volume,
+        tenant: Some(volume.tenant.clone()),
+        name: volume.name.to_string(),
+        code: "damaged",
+        reason: format!("damaged on {} ({}); {copy}", state.name_of(home.node), damage.reason),
+        since_ms: None,
+        next: command(&volume.tenant, &format!("volume {verb} {}", volume.name)),
+    })
 }
 
 /// All volumes that are not well.
@@ -25,6 +44,10 @@ pub fn troubles(wished: &State, observed: &Observed, now_ms: u64) -> Vec<Trouble
     let mut all = Vec::new();
     for volume in wished.volumes.values().filter(|volume| !volume.deleted) {
         let Some(home) = volume.home else { continue };
+        if let Some(alert) = damage(wished, volume, home) {
+            all.push(alert);
+            continue;
+        }
         let content = content(wished, volume, home);
         // Missing content cannot be copied or backed up, so late copies and backups are no further problems.
         let is_here = home.settled && content.is_none() && !observed.is_down(home.node);

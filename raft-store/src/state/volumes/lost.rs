@@ -4,7 +4,7 @@
 //! node with a copy and takes its disk along.
 
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{Desired, MachineRecord, VolumeHome, VolumeRecord};
+use fabric::model::{Desired, MachineRecord, VolumeHome, VolumeRecord, VolumeRepair};
 use fabric::rpc::Refusal;
 
 use super::super::{Company, State, unsettled};
@@ -15,17 +15,8 @@ use crate::command::{Command, Outcome, VolumeCommand};
 impl State {
     /// The home of a volume reports that it no longer has the content.
     pub(super) fn lose_content(&mut self, actor: NodeId, id: VolumeId, epoch: u64) -> Result<Outcome, Refusal> {
-        let known = self.volume_at_home(actor, id, epoch)?;
-        let mut volume = known.clone();
-        volume.copies.retain(|copy| copy.node != actor);
-        if let Some(home) = &mut volume.home {
-            (home.lost, home.from) = (true, home.from.filter(|from| *from != actor));
-        }
-        if volume == *known {
-            return Ok(Outcome::Done { revision: known.revision });
-        }
-        self.put_volume(volume);
-        Ok(Outcome::Done { revision: self.revision() })
+        let volumes = self.abandoned(self.volume_at_home(actor, id, epoch)?);
+        Ok(self.put_changed(volumes))
     }
 
     /// Why a machine that cannot get this volume waits, in words that follow its name.
@@ -60,12 +51,20 @@ impl State {
     }
 
     /// The machines of a node that do not start there because their volumes are on other nodes: the node has lost them,
-    /// or another machine has taken them along.
+    /// or another machine has taken them along. A requested repair also moves running and stopped machines.
     pub fn astray(&self, node: NodeId) -> impl Iterator<Item = &MachineRecord> + '_ {
+        let is_requested = |volume: &VolumeRecord| volume.repair() == Some(VolumeRepair::FromCopy);
+        let has_repairs = self.volumes_on(node).any(is_requested);
         self.machines_on(node).filter(move |machine| {
             let rests = machine.placement.is_some_and(|at| at.moving.is_none() && unsettled(&at).is_none());
-            let stands = machine.desired == Desired::Running && machine.waiting.is_some() && rests;
-            stands && machine.spec.pinned != Some(node) && self.alone(machine).lacks(node, |_| false).is_some()
+            let lost = || {
+                let volumes = self.mounts_of(machine).map(|(_, volume)| volume);
+                volumes.filter(|volume| volume.home.is_some_and(|home| home.lost))
+            };
+            let is_repaired = has_repairs && machine.desired != Desired::Deleted && lost().any(is_requested);
+            let waits = machine.desired == Desired::Running && machine.waiting.is_some();
+            let leaves = is_repaired || (waits && !lost().any(|volume| self.needs_manual_repair(volume)));
+            leaves && rests && machine.spec.pinned != Some(node) && self.alone(machine).lacks(node, |_| false).is_some()
         })
     }
 

@@ -1,0 +1,31 @@
+//! Damaged volumes in the admin API.
+
+use fabric::ids::NodeId;
+use fabric::model::VolumeRecord;
+use raft_store::state::State;
+use smartnode_api::backend::Liveness;
+use smartnode_api::types::VolumeDamage;
+use smartnode_machines::hosting::Hosting;
+use smartnode_machines::volumes::near;
+use smartnode_member::cluster::Cluster;
+use smartnode_member::liveness::liveness;
+
+/// Describes a volume's damage and the cost of resuming from a copy.
+pub(super) fn describe(state: &State, volume: &VolumeRecord) -> Option<VolumeDamage> {
+    let (damage, plan) = (volume.damage_or_loss()?, state.resume_plan(volume));
+    let names = |volumes: Vec<&VolumeRecord>| volumes.iter().map(|volume| volume.name.to_string()).collect();
+    Some(VolumeDamage {
+        reason: damage.reason,
+        mountable: damage.is_mountable,
+        rolled_back: names(plan.rolled_back),
+        uncopied: names(plan.uncopied),
+    })
+}
+
+/// The live node with the newest copy from which the volume's group can resume.
+pub(super) async fn source(cluster: &Cluster, hosting: &Hosting, volume: Option<&VolumeRecord>) -> Option<NodeId> {
+    let volume = volume?;
+    let mut nodes = cluster.ledger.read(|state| state.resume_plan(volume).nodes);
+    nodes.retain(|node| *node == cluster.me || liveness(cluster, *node).0 != Liveness::Down);
+    near::newest(cluster, hosting, volume.id, nodes).await
+}

@@ -1,0 +1,52 @@
+//! `volume repair`.
+
+use axum::http::Method;
+use fabric::human;
+use smartnode_api::types::{Answer, RepairVolume, Volume, VolumeDamage};
+use smartnode_settings::error::{CliError, Exit};
+
+use super::{LOOK, path};
+use crate::output;
+use crate::session::Session;
+
+fn cost_of_resuming(volume: &Volume, damage: &VolumeDamage, now_ms: u64) -> String {
+    let newest = volume.copies.iter().filter(|copy| copy.complete).filter_map(|copy| copy.as_of_ms).max();
+    let age = newest.map(|at_ms| format!(" (synced {})", human::age(now_ms, at_ms))).unwrap_or_default();
+    let names = [std::slice::from_ref(&volume.name), &damage.rolled_back].concat().join(", ");
+    let mut cost = format!("Resuming from the copy{age} rolls back all later writes to {names}.");
+    if !damage.uncopied.is_empty() {
+        cost +=
+            &format!(" Volumes without a copy keep newer, possibly inconsistent data: {}.", damage.uncopied.join(", "));
+    }
+    if !volume.machines.is_empty() {
+        cost += " The placement group moves to the copy's node, and its running machines restart.";
+    }
+    cost
+}
+
+/// Names the cost of a repair, starts it, and waits for it.
+pub(super) async fn run(session: &mut Session, name: &str, accept_damage: bool) -> Result<(), CliError> {
+    let path = path(session, name);
+    let volume = session.client.get::<Answer<Volume>>(&path).await?.item;
+    let cost = match &volume.damage {
+        Some(_) if accept_damage => Some(format!("The damaged content of {name} will overwrite its good copies.")),
+        damage => damage.as_ref().map(|damage| cost_of_resuming(&volume, damage, output::now_ms())),
+    };
+    cost.iter().for_each(|cost| session.say(cost));
+    session.confirm(&format!("Repair volume {name}"))?;
+    let request = RepairVolume { accept_damage };
+    let mut volume: Volume = session.write(Method::POST, &format!("{path}/repair"), &request).await?;
+    let timeout = session.global.timeout;
+    let repaired = async {
+        while !session.global.dry_run && (volume.damage.is_some() || !volume.ready) {
+            tokio::time::sleep(LOOK).await;
+            volume = session.client.get::<Answer<Volume>>(&path).await?.item;
+        }
+        Ok::<_, CliError>(())
+    };
+    tokio::time::timeout(timeout, repaired).await.map_err(|_| {
+        CliError::new(Exit::Timeout, format!("the repair of volume {name} has not finished yet"))
+            .hint("smartnode status")
+    })??;
+    output::one(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+}

@@ -1,0 +1,107 @@
+use super::*;
+
+fn volume<'a>(world: &'a World, named: &str) -> &'a VolumeRecord {
+    world.state.volume_by_name(&name("default"), &name(named)).unwrap()
+}
+
+fn primaries(world: &World) -> [(NodeId, Beginning, bool); 2] {
+    ["data", "wal"].map(|named| volume(world, named).home.unwrap()).map(|home| (home.node, home.begins, home.lost))
+}
+
+/// Sends a report of a volume's primary.
+fn report(world: &mut World, node: u8, named: &str, command: impl FnOnce(VolumeId, u64) -> VolumeCommand) {
+    let record = volume(world, named);
+    let command = command(record.id, record.home.unwrap().epoch);
+    world.ok_from(node, Command::Volume(Box::new(command)));
+}
+
+/// Machine 1 runs on node 2 with two volumes. Node 3 has copies of those in `copied`.
+fn database(level: u32, copied: &[&str]) -> World {
+    let mut world = World::new();
+    world.ok(Command::SetFeatureLevel { level });
+    let options = MachineOptions { volumes: vec!["data:/data".into(), "wal:/wal".into()], ..MachineOptions::default() };
+    world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
+    for named in copied {
+        report(&mut world, 2, named, |volume, epoch| VolumeCommand::Settle { volume, epoch, copies: vec![node_id(3)] });
+    }
+    world
+}
+
+fn damage(world: &mut World, is_mountable: bool) {
+    let reason = Some("corrupt blocks".to_owned());
+    report(world, 2, "data", |volume, epoch| VolumeCommand::Damaged { volume, epoch, reason, is_mountable });
+}
+
+fn lose(world: &mut World, node: u8, here: bool) {
+    report(world, node, "data", |volume, epoch| VolumeCommand::Lost { volume, epoch });
+    let (machine, epoch) = (machine_id(1), world.machine(1).epoch);
+    world.ok_from(node, Command::Failed { machine, epoch, reason: "damaged".into(), back_off_ms: 0, here });
+}
+
+fn repair(accept_damage: bool, to: u8) -> Command {
+    let (tenant, name, to) = (name("default"), name("data"), Some(node_id(to)));
+    Command::Volume(Box::new(VolumeCommand::Repair { tenant, name, accept_damage, to, expected_revision: None }))
+}
+
+#[test]
+fn repair_moves_the_whole_group_to_its_copies() {
+    let mut world = database(5, &["data", "wal"]);
+    assert_eq!(world.no(repair(false, 3)), codes::IN_USE);
+    damage(&mut world, true);
+    assert_eq!(world.state.astray(node_id(2)).count(), 0, "nothing is rolled back without a request");
+    assert_eq!(world.state.only_on(node_id(3)).count(), 1, "the copy is the last good one");
+    assert_eq!(world.no(repair(false, 1)), codes::NO_NODE);
+    world.ok(repair(false, 3));
+    assert_eq!(primaries(&world), [(node_id(2), Beginning::Empty, true); 2]);
+    assert_eq!(world.state.astray(node_id(2)).count(), 1);
+    world.ok(move_begin(1, 1, 1, 3));
+    world.ok_from(2, move_switch(1, 1, 1));
+    assert_eq!(primaries(&world), [(node_id(3), Beginning::Epoch(1), false); 2]);
+    assert_eq!(volume(&world, "data").damage(), None);
+}
+
+#[test]
+fn volumes_without_a_placed_machine_resume_at_once() {
+    let mut world = database(5, &["data", "wal"]);
+    lose(&mut world, 2, false);
+    world.ok(repair(false, 3));
+    assert_eq!(primaries(&world), [(node_id(3), Beginning::Epoch(1), false); 2]);
+}
+
+#[test]
+fn group_returns_to_its_former_primary_if_the_copy_is_damaged() {
+    let mut world = database(5, &["data", "wal"]);
+    world.takeover(1, 2, &[3], 1).unwrap();
+    lose(&mut world, 3, false);
+    assert!(matches!(world.place(1, &[1, 3]), PlaceResult::Refused { .. }));
+    world.place(1, &[1, 3, 2]);
+    assert_eq!(primaries(&world), [(node_id(2), Beginning::Epoch(1), false); 2]);
+}
+
+#[test]
+fn partly_copied_group_resumes_only_on_request() {
+    let mut world = database(5, &["data"]);
+    lose(&mut world, 2, true);
+    assert_eq!(world.state.astray(node_id(2)).count(), 0);
+    world.ok(repair(false, 3));
+    assert_eq!(world.state.astray(node_id(2)).count(), 1);
+}
+
+#[test]
+fn only_mountable_damage_can_be_accepted() {
+    let mut world = database(5, &["data", "wal"]);
+    damage(&mut world, true);
+    world.ok(repair(false, 3));
+    world.ok(repair(true, 3));
+    assert_eq!(primaries(&world), [(node_id(2), Beginning::Empty, false); 2]);
+    damage(&mut world, false);
+    assert_eq!(volume(&world, "data").repair(), None);
+    assert_eq!(world.no(repair(true, 3)), codes::IN_USE);
+}
+
+#[test]
+fn loss_affects_one_volume_below_level_5() {
+    let mut world = database(4, &["data", "wal"]);
+    lose(&mut world, 2, true);
+    assert_eq!(primaries(&world).map(|(.., lost)| lost), [true, false]);
+}

@@ -1,0 +1,162 @@
+//! Damaged volumes and their repair.
+//!
+//! Resuming from a copy discards recent writes, so content that can still be mounted is only abandoned on request. The
+//! other volumes of the placement group are abandoned with it, which keeps the group at one instant.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::ids::{NodeId, VolumeId};
+use fabric::model::{Name, VOLUME_DAMAGE_LEVEL, VolumeDamage, VolumeHome, VolumeRecord, VolumeRepair};
+use fabric::rpc::Refusal;
+
+use super::super::{State, clip};
+use super::{good_copies, next_home, refused, restore};
+use crate::codes;
+use crate::command::Outcome;
+use crate::limits::REASON_BYTES_MAX;
+
+/// The effect of resuming a volume from a copy.
+#[derive(Debug, Default)]
+pub struct ResumePlan<'a> {
+    /// The nodes with copies of the volume and of all `rolled_back` ones.
+    pub nodes: BTreeSet<NodeId>,
+    /// Other volumes of the placement group that resume from their copies too.
+    pub rolled_back: Vec<&'a VolumeRecord>,
+    /// Writable volumes of the group without such a copy. They keep their newer content.
+    pub uncopied: Vec<&'a VolumeRecord>,
+}
+
+impl State {
+    /// The nodes other than the primary from whose content a volume can resume.
+    pub fn standby_nodes(&self, volume: &VolumeRecord) -> BTreeSet<NodeId> {
+        let Some(home) = volume.home else { return BTreeSet::new() };
+        good_copies(volume, home).filter(|node| *node != home.node && self.nodes.contains_key(node)).collect()
+    }
+
+    /// The other volumes of the placement group that have the same primary.
+    pub fn volumes_beside<'a>(&'a self, volume: &VolumeRecord) -> Vec<&'a VolumeRecord> {
+        let primary = |volume: &VolumeRecord| volume.home.map(|home| home.node);
+        let group = self.users_of(volume).first().map(|user| self.group(user)).unwrap_or_default();
+        let mounts = group.into_iter().flat_map(|machine| self.mounts_of(machine));
+        let by_id: BTreeMap<VolumeId, &VolumeRecord> = mounts.map(|(_, other)| (other.id, other)).collect();
+        by_id.into_values().filter(|other| other.id != volume.id && primary(other) == primary(volume)).collect()
+    }
+
+    /// Plans to resume a volume from a copy.
+    pub fn resume_plan(&self, volume: &VolumeRecord) -> ResumePlan<'_> {
+        let mut plan = ResumePlan { nodes: self.standby_nodes(volume), ..ResumePlan::default() };
+        for other in self.volumes_beside(volume) {
+            let common = &plan.nodes & &self.standby_nodes(other);
+            if !common.is_empty() {
+                plan.nodes = common;
+                plan.rolled_back.push(other);
+            } else if self.users_of(other).iter().any(|user| user.spec.options.writes_to(Some(&other.name))) {
+                plan.uncopied.push(other);
+            }
+        }
+        plan
+    }
+
+    /// Whether a volume resumes from its copy only on request, because its group would not be at one instant afterwards.
+    pub fn needs_manual_repair(&self, volume: &VolumeRecord) -> bool {
+        self.settings.feature_level >= VOLUME_DAMAGE_LEVEL && !self.resume_plan(volume).uncopied.is_empty()
+    }
+
+    /// A volume and those that resume with it, all marked as lost on their primary.
+    pub(super) fn abandoned(&self, volume: &VolumeRecord) -> Vec<VolumeRecord> {
+        let mut volumes = vec![volume.clone()];
+        if self.settings.feature_level >= VOLUME_DAMAGE_LEVEL {
+            volumes.extend(self.resume_plan(volume).rolled_back.into_iter().cloned());
+        }
+        for volume in &mut volumes {
+            let Some(home) = &mut volume.home else { continue };
+            volume.copies.retain(|copy| copy.node != home.node);
+            (home.lost, home.from) = (true, home.from.filter(|from| *from != home.node));
+        }
+        volumes
+    }
+
+    /// Stores the records that have changed. Returns the revision of the first one.
+    pub(super) fn put_changed(&mut self, volumes: Vec<VolumeRecord>) -> Outcome {
+        let first = volumes.first().map(|volume| volume.id);
+        for volume in volumes {
+            if self.volumes.get(&volume.id) != Some(&volume) {
+                self.put_volume(volume);
+            }
+        }
+        Outcome::Done { revision: first.and_then(|id| self.volumes.get(&id)).map_or(0, |volume| volume.revision) }
+    }
+
+    /// Records the primary's report. Without a reason, the damage is gone.
+    pub(super) fn report_damage(
+        &mut self,
+        actor: NodeId,
+        (id, epoch): (VolumeId, u64),
+        reason: Option<&str>,
+        is_mountable: bool,
+    ) -> Result<Outcome, Refusal> {
+        let mut volume = self.volume_at_home(actor, id, epoch)?.clone();
+        // An acceptance covers only the damage that the user has seen.
+        let repair = volume.repair().filter(|repair| *repair == VolumeRepair::FromCopy);
+        volume.options.damage =
+            reason.map(|reason| VolumeDamage { epoch, reason: clip(reason, REASON_BYTES_MAX), is_mountable, repair });
+        Ok(self.put_changed(vec![volume]))
+    }
+
+    /// Starts a repair. `to` is a live node with the newest copy.
+    pub(super) fn repair_volume(
+        &mut self,
+        (tenant, name): (&Name, &Name),
+        accept_damage: bool,
+        to: Option<NodeId>,
+        expected_revision: Option<u64>,
+    ) -> Result<Outcome, Refusal> {
+        let mut volume = self.volume_named(tenant, name, expected_revision)?.clone();
+        let Some(damage) = volume.damage_or_loss() else {
+            return Err(refused(codes::IN_USE, name, format!("volume {name} is not damaged")));
+        };
+        if accept_damage && !damage.is_mountable {
+            return Err(refused(codes::IN_USE, name, format!("volume {name} cannot be mounted: {}", damage.reason))
+                .hint(format!("resume from a copy: smartnode volume repair {name}")));
+        }
+        let repair = if accept_damage { VolumeRepair::AcceptDamage } else { VolumeRepair::FromCopy };
+        volume.options.damage = Some(VolumeDamage { repair: Some(repair), ..damage });
+        let changed = if accept_damage { self.reinstated(&volume) } else { self.resumed_from_copy(&volume, to)? };
+        Ok(self.put_changed(changed))
+    }
+
+    /// Undoes [`State::abandoned`]. The primary reports any volume that is really lost again.
+    fn reinstated(&self, volume: &VolumeRecord) -> Vec<VolumeRecord> {
+        let reinstate = |volume: &VolumeRecord| VolumeRecord {
+            home: volume.home.map(|home| VolumeHome { lost: false, ..home }),
+            ..volume.clone()
+        };
+        std::iter::once(volume).chain(self.volumes_beside(volume)).map(reinstate).collect()
+    }
+
+    fn resumed_from_copy(&self, volume: &VolumeRecord, to: Option<NodeId>) -> Result<Vec<VolumeRecord>, Refusal> {
+        let name = &volume.name;
+        let Some(to) = to.filter(|to| self.resume_plan(volume).nodes.contains(to)) else {
+            return Err(refused(codes::NO_NODE, name, format!("no reachable node has a good copy of volume {name}"))
+                .hint("start a node that has a copy, restore a snapshot or backup, or use --accept-damage"));
+        };
+        let mut volumes = self.abandoned(volume);
+        volumes.iter().try_for_each(|volume| self.check_unread(volume))?;
+        let Some(holder) = volumes.iter().find_map(|volume| self.held_by(volume)) else {
+            for volume in &mut volumes {
+                volume.home = Some(next_home(restore::failover_home(volume), to, self.now_ms()));
+            }
+            return Ok(volumes);
+        };
+        // The primary moves the machines, and the volumes follow them.
+        for machine in self.moved_with(holder).machines() {
+            self.check_folders(machine, to)?;
+            if machine.spec.pinned.is_some() {
+                let message = format!("machine {} is pinned and cannot move to the copy", machine.name);
+                return Err(refused(codes::PINNED, name, message)
+                    .hint(format!("smartnode machine update {} --node none", machine.name)));
+            }
+        }
+        Ok(volumes)
+    }
+}

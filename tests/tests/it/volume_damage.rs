@@ -1,0 +1,163 @@
+//! Damage to a primary or a copy never replaces good data.
+#![expect(clippy::disallowed_methods, reason = "simulates failing disks by changing the nodes' files")]
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use serde_json::Value;
+use smartnode_tests::machines::{IDLE, owner};
+use smartnode_tests::{Cluster, poll};
+
+const GOOD: &str = "original-block";
+const BAD: &str = "flipped--block";
+
+fn volume(cluster: &Cluster, at: usize, name: &str) -> Value {
+    poll::until("the volume is readable", || cluster.get(at, &format!("/v1/tenants/default/volumes/{name}"))).0
+}
+
+fn image(cluster: &Cluster, node: usize, name: &str) -> PathBuf {
+    let volume = volume(cluster, node, name);
+    cluster.lab.host(node).data_dir.join("volumes").join(volume["id"].as_str().unwrap()).join("image")
+}
+
+/// The offset of the block that starts with `text`.
+fn find(image: &PathBuf, text: &str) -> Option<u64> {
+    let block = fs::read(image).unwrap().chunks(4096).position(|block| block.starts_with(text.as_bytes()))?;
+    Some(block as u64 * 4096)
+}
+
+fn flip(image: &PathBuf) {
+    let file = File::options().write(true).open(image).unwrap();
+    file.write_all_at(BAD.as_bytes(), find(image, GOOD).unwrap()).unwrap();
+    file.sync_all().unwrap();
+}
+
+fn truncate(image: &PathBuf) {
+    File::options().write(true).open(image).unwrap().set_len(1 << 20).unwrap();
+}
+
+fn shell(cluster: &Cluster, at: usize, machine: &str, script: &str) -> String {
+    cluster.exec(at, machine, &["/bin/sh", "-c", script]).ok().stdout
+}
+
+/// Starts unpinned machines on n3, with their copies on n2. Each has the volume NAME at /data, and those in `with_wal`
+/// have NAME-wal at /wal.
+fn cluster_with(tag: &str, machines: &[&str], with_wal: &[&str]) -> Cluster {
+    let cluster = Cluster::of(3, tag);
+    cluster.pack(0);
+    cluster.wait_tolerance(0);
+    for node in ["n1", "n2"] {
+        cluster.cli(0, &["node", "cordon", node]).ok();
+    }
+    for name in machines {
+        let mut flags = Vec::new();
+        let wal = with_wal.contains(name).then(|| (format!("{name}-wal"), "/wal"));
+        for (volume, path) in [((*name).to_owned(), "/data")].into_iter().chain(wal) {
+            cluster.cli(0, &["volume", "create", &volume, "--size", "16MiB", "--every", "1s"]).ok();
+            flags.push(format!("--volume={volume}:{path}"));
+        }
+        let created = cluster.create(0, name, &flags.iter().map(String::as_str).collect::<Vec<_>>(), IDLE);
+        assert_eq!(owner(&created), Some(2));
+        // The padding keeps the block away from metadata that changes all the time.
+        let padding = "/bin/dd if=/dev/zero bs=1M count=2";
+        shell(&cluster, 0, name, &format!("({padding}; echo {GOOD}; {padding}) > /data/file"));
+    }
+    cluster.cli(0, &["node", "uncordon", "n2"]).ok();
+    for name in with_wal.iter().map(|name| format!("{name}-wal")).chain(machines.iter().map(ToString::to_string)) {
+        cluster.cli(0, &["volume", "copies", &name, "1"]).ok();
+        assert_eq!(cluster.copied(0, &name, 0).1, "n2");
+    }
+    for name in machines {
+        poll::until("the copy has the file", || find(&image(&cluster, 1, name), GOOD));
+    }
+    cluster
+}
+
+fn damage_alerts(cluster: &Cluster) -> Option<Vec<String>> {
+    let status = cluster.get(0, "/v1/status")?;
+    let alerts = status["unwell"].as_array().into_iter().flatten().filter(|alert| alert["code"] == "damaged");
+    alerts.map(|alert| alert["name"].as_str().map(str::to_owned)).collect()
+}
+
+fn expect_good_data(cluster: &Cluster, name: &str, node: usize) {
+    cluster.wait_on(0, name, node);
+    assert!(shell(cluster, 0, name, "/bin/dd if=/data/file bs=4096 skip=512 count=1").starts_with(GOOD), "{name}");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn damaged_primaries_raise_alerts_and_resume_from_their_copies() {
+    let machines = ["running", "stopped", "truncated", "accepted"];
+    let mut cluster = cluster_with("primary-damage", &machines, &["stopped"]);
+    cluster.create(0, "sibling", &["--volume", "stopped-wal:/wal"], IDLE);
+    for name in &machines[1..] {
+        cluster.cli(0, &["machine", "stop", name, "--wait"]).ok();
+    }
+    let [running, stopped, truncated, accepted] = machines.map(|name| image(&cluster, 2, name));
+    cluster.stop(2);
+    [running, stopped, accepted].iter().for_each(flip);
+    truncate(&truncated);
+    cluster.start(2);
+    cluster.wait_ready(2);
+    let (synced_ms, _) = cluster.copied(0, "running", 0);
+    let copies = machines.map(|name| (name, image(&cluster, 1, name)));
+    // Only the paced scrub finds the damage of a volume in use, so its alert may come much later.
+    poll::until("the running volume is synced or reported", || {
+        let seen = volume(&cluster, 0, "running");
+        (seen["damage"].is_object() || seen["copies"][0]["as_of_ms"].as_u64()? > synced_ms).then_some(())
+    });
+    let alerts_at_rest = || Some(damage_alerts(&cluster)?.iter().filter(|name| *name != "running").count());
+    poll::until("the damage at rest is reported", || {
+        let spread: Vec<_> = copies.iter().filter(|(_, copy)| find(copy, GOOD).is_none()).collect();
+        assert!(spread.is_empty(), "damage has spread to {spread:?}");
+        (alerts_at_rest()? == 3).then_some(())
+    });
+    assert!(cluster.cli(0, &["status"]).stdout.contains("n2 has a copy. Next: smartnode volume repair stopped"));
+    assert!(cluster.cli(0, &["volume", "list"]).stdout.contains("n3 (damaged)"));
+
+    cluster.cli(0, &["machine", "start", "truncated"]).ok();
+    cluster.cli(0, &["machine", "start", "stopped"]).ok();
+    cluster.wait_machine(0, "stopped", "is refused", |machine| machine.to_string().contains("volume repair stopped"));
+    cluster.cli(0, &["machine", "stop", "stopped"]).ok();
+    shell(&cluster, 0, "sibling", "echo late > /wal/late");
+    cluster.cli(0, &["volume", "repair", "stopped"]).expect_failure("later writes to stopped, stopped-wal");
+    cluster.cli(0, &["volume", "repair", "stopped", "--yes"]).ok();
+    cluster.cli(0, &["machine", "start", "stopped"]).ok();
+    cluster.cli(0, &["volume", "repair", "accepted", "--accept-damage", "--yes"]).ok();
+    machines[1..3].iter().for_each(|name| expect_good_data(&cluster, name, 1));
+    cluster.wait_on(0, "sibling", 1);
+    shell(&cluster, 0, "sibling", "[ ! -e /wal/late ]");
+    poll::until("accepted damage is copied", || find(&copies[3].1, BAD));
+    poll::until("the alerts are resolved", || (alerts_at_rest()? == 0).then_some(()));
+    let is_retained = || cluster.cli(0, &["volume", "kept", "list"]).stdout.contains("stopped-wal").then_some(());
+    poll::until("the rolled-back writes are retained", is_retained);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn volumes_with_a_damaged_copy_return_to_their_former_primary() {
+    let machines = ["flipped", "truncated", "deleted"];
+    let mut cluster = cluster_with("copy-damage", &machines, &["flipped"]);
+    let [flipped, truncated, deleted] = machines.map(|name| image(&cluster, 1, name));
+    cluster.kill_host(2);
+    flip(&flipped);
+    [truncated, deleted].iter().for_each(truncate);
+    poll::until("all copies are rejected", || {
+        let seen = cluster.get(0, "/v1/tenants/default/volumes/flipped")?;
+        assert!(seen["node"] != "n2" || seen["ready"] == false, "the failover used a corrupt copy");
+        (damage_alerts(&cluster)?.len() == machines.len()).then_some(())
+    });
+    cluster.cli(0, &["machine", "delete", "deleted", "--yes", "--wait"]).ok();
+    cluster.cli(0, &["volume", "delete", "deleted", "--yes"]).ok();
+
+    cluster.start(2);
+    cluster.wait_ready(2);
+    machines[..2].iter().for_each(|name| expect_good_data(&cluster, name, 2));
+    let (retained, _) = poll::until("the former primary retains the deleted volume", || {
+        let list = cluster.get(0, "/v1/kept-volumes")?;
+        list["items"].as_array()?.iter().find(|kept| kept["volume"] == "deleted" && kept["node"] == "n3").cloned()
+    });
+    cluster.cli(0, &["volume", "kept", "restore", retained["id"].as_str().unwrap(), "--yes", "--wait"]).ok();
+    assert!(find(&image(&cluster, 2, "deleted"), GOOD).is_some());
+}
