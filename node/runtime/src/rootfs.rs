@@ -12,6 +12,7 @@ mod nested;
 mod outside;
 mod parts;
 pub mod settings;
+mod subpath;
 pub mod volumes;
 
 use std::ffi::{CStr, CString};

@@ -109,6 +109,16 @@ pub fn clone_mount(path: &CStr, recursive: bool) -> io::Result<OwnedFd> {
     owned(unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags) })
 }
 
+/// A detached bind mount of an open directory.
+///
+/// # Errors
+/// When the process may not mount.
+pub fn clone_directory(directory: &OwnedFd) -> io::Result<OwnedFd> {
+    let flags = OPEN_TREE_CLONE | (libc::O_CLOEXEC | libc::AT_EMPTY_PATH) as c_uint;
+    // SAFETY: the descriptor is open, and the path is a static C string.
+    owned(unsafe { libc::syscall(libc::SYS_open_tree, directory.as_raw_fd(), c"".as_ptr(), flags) })
+}
+
 /// Attaches a detached mount at `path`.
 ///
 /// # Errors

@@ -5,7 +5,7 @@
 //! device, a volume may be a folder of the host or an export of an NFS server: these are in `outside.rs`.
 #![expect(clippy::disallowed_methods, reason = "works inside the machine's root, not in the data directory")]
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -16,8 +16,9 @@ use fabric::model::{MachineOptions, MountedFrom, VolumeMount};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::unistd::{getegid, geteuid};
+use rustix::fs::{Mode, OFlags};
 
-use super::{attr, doing, outside, sys};
+use super::{attr, doing, outside, subpath, sys};
 use crate::container::give_to;
 use crate::record::{DISK, UPPER, VOLUMES};
 
@@ -78,6 +79,10 @@ pub fn mount(options: &MachineOptions, users: &OwnedFd) -> io::Result<()> {
             Some(opened) => opened?,
             None => {
                 let volume = open(&wish.source)?;
+                if !wish.read_only {
+                    // Owners are not mapped yet, so new directories belong to the machine's root.
+                    doing(&wish.path, subpath::create(&volume, &wish.subpath))?;
+                }
                 doing(&wish.source, sys::set_mount_attr(&volume, attr::IDMAP | read_only, Some(users)))?;
                 volume
             }
@@ -91,10 +96,19 @@ pub fn mount(options: &MachineOptions, users: &OwnedFd) -> io::Result<()> {
 pub(super) fn take(options: &MachineOptions) -> io::Result<Vec<(VolumeMount, OwnedFd)>> {
     let volumes = numbered(options).map(|(number, wish)| -> io::Result<_> {
         let place = CString::new(format!("{VOLUMES}/{number}"))?;
-        let volume = doing(&wish.path, sys::clone_mount(&place, false))?;
+        let volume = doing(&wish.path, clone_volume(&place, &wish.subpath))?;
         Ok((wish, volume))
     });
     volumes.collect()
+}
+
+/// Clones the mount of a volume, or of one directory in it.
+fn clone_volume(place: &CStr, directory: &str) -> io::Result<OwnedFd> {
+    if directory.is_empty() {
+        return sys::clone_mount(place, false);
+    }
+    let root = rustix::fs::open(place, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    sys::clone_directory(&subpath::open(&root, directory)?)
 }
 
 /// Attaches one at its path in the machine. `covered` is the image's directory there.
