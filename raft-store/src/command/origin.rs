@@ -1,0 +1,40 @@
+//! Requests that record where the content of a volume came from.
+
+use fabric::model::Name;
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// A change to the origin of a volume.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum OriginChangeV1 {
+    /// Replaces a compose project's claim on the volume.
+    Claim {
+        /// The project.
+        project: String,
+        /// The volume names or folders that the project maps to the volume. An empty list releases the claim.
+        sources: Vec<String>,
+    },
+    /// Uploads one part of the manifest of copied files. The last part replaces the stored manifest.
+    Manifest {
+        /// Position of this part.
+        offset: u32,
+        /// Size of the complete manifest.
+        total_bytes: u32,
+        /// The part.
+        bytes: Vec<u8>,
+    },
+}
+/// Current version of an origin change.
+pub type OriginChange = OriginChangeV1;
+
+/// Fields of `VolumeCommand::SetOrigin`.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct SetOriginV1 {
+    /// The volume's tenant.
+    pub tenant: Name,
+    /// The volume's name.
+    pub name: Name,
+    /// The change.
+    pub change: OriginChange,
+}
+/// Current version of the request.
+pub type SetOrigin = SetOriginV1;
