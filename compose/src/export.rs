@@ -173,6 +173,18 @@ fn own_path(mount: &str) -> Option<&str> {
     name.contains('#').then(|| rest.split(':').next().unwrap_or(rest))
 }
 
+/// An entry of a service's `volumes`. A subpath needs the long syntax.
+fn volume(mount: &str) -> Printed {
+    let Some((whole, subpath)) = mount.split_once(":subpath=") else { return text(own_path(mount).unwrap_or(mount)) };
+    let (mut parts, mut entries) = (whole.split(':'), Entries::default());
+    entries.add("type", text("volume"));
+    entries.add("source", text(parts.next().filter(|name| !name.contains('#')).unwrap_or_default()));
+    entries.add("target", text(parts.next().unwrap_or_default()));
+    entries.add("read_only", Printed::Flag(parts.next() == Some("ro")));
+    entries.add("volume", Printed::Map(vec![("subpath".to_owned(), text(subpath))]));
+    entries.done()
+}
+
 fn service(key: &str, running: &Running, configs: Printed) -> Printed {
     let machine = &running.machine;
     let mut entries = Entries::default();
@@ -198,7 +210,7 @@ fn service(key: &str, running: &Running, configs: Printed) -> Printed {
     entries.add("security_opt", texts(machine.no_new_privileges.then_some("no-new-privileges:true")));
     entries.add("tmpfs", texts(&machine.tmpfs));
     entries.add("ulimits", ulimits(&machine.ulimits));
-    entries.add("volumes", texts(machine.volumes.iter().map(|mount| own_path(mount).unwrap_or(mount))));
+    entries.add("volumes", Printed::List(machine.volumes.iter().map(|mount| volume(mount)).collect()));
     entries.add("x-domains", texts(&machine.domains));
     plain(&mut entries, machine.clone());
     if !machine.unset_env.is_empty() {

@@ -246,7 +246,7 @@ const MOUNT: &[Key] = &[
         Keys(&[
             ("labels", Pairs, Moot),
             ("nocopy", Flag, Without("an empty volume begins with what the image has there")),
-            ("subpath", Text, Refused("use a volume of its own")),
+            ("subpath", Text, Done),
         ]),
         Done,
     ),

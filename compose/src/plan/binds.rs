@@ -10,7 +10,9 @@ use crate::forms::short::is_of_windows;
 /// Limit for the files in a machine's spec together, in bytes.
 pub const FILES_BYTES_MAX: usize = 160 << 10;
 /// Folders of hosts whose files nobody misses on another host.
-const SCRATCH: [&str; 2] = ["/tmp", "/var/tmp"];
+pub const SCRATCH: [&str; 2] = ["/tmp", "/var/tmp"];
+/// Files that set the time zone of a host. A machine without them uses UTC.
+const TIME_ZONE: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
 /// The replacement for a path of this host.
 pub enum BindSource {
@@ -47,20 +49,39 @@ impl ServiceContext<'_> {
                     FILES_BYTES_MAX >> 10
                 ))
             }
-            // These files set the time zone of a host. A machine without them uses UTC.
-            None if matches!(source, "/etc/localtime" | "/etc/timezone") => Ok(BindSource::Nothing),
+            None if TIME_ZONE.contains(&source) => Ok(BindSource::Nothing),
             None if is_file_name(source) && is_file_name(target) => Err(format!("there is no file {shown}")),
             found => {
                 let filled_from = found.filter(|_| !SCRATCH.contains(&source)).map(|_| source.to_owned());
                 let formerly = plain(&format!("{}-{owner}-from-{shown}", self.project.name));
                 Ok(BindSource::Volume(Volume {
                     filled_from,
+                    sources: [self.relative(source)].into(),
                     folder: Some(source.to_owned()),
                     formerly: [(self.key.clone(), formerly)].into(),
                     ..Volume::named(self.name_of_folder(source, shown))
                 }))
             }
         }
+    }
+
+    /// A path in a form that does not depend on where the project is checked out.
+    fn relative(&self, source: &str) -> String {
+        match source.strip_prefix(&self.project.folder) {
+            Some(rest) if rest.is_empty() || rest.starts_with('/') => format!(".{rest}"),
+            _ => source.to_owned(),
+        }
+    }
+
+    /// The warning for a single file that is mounted writable.
+    pub fn lost_writes(&self, source: &str) -> Option<String> {
+        (!TIME_ZONE.contains(&source)).then(|| {
+            format!(
+                "writes to {} are lost when the machine restarts, because each machine gets its own copy of a single \
+                 file: mount a folder that contains the file to keep them, or add :ro",
+                self.relative(source)
+            )
+        })
     }
 
     /// The name of the volume for a folder. It is the same for all services, which find the same files there.

@@ -100,6 +100,12 @@ pub struct Volume {
     /// Names of the volumes that each service had for this folder before version 0.4, by the key of the service.
     #[serde(skip)]
     pub formerly: BTreeMap<String, String>,
+    /// The Docker volume names, or the folder, that map to `name`. A folder inside the project starts with a dot.
+    #[serde(skip)]
+    pub sources: BTreeSet<String>,
+    /// The directory of the volume that holds `folder`; empty for its root.
+    #[serde(skip)]
+    pub subpath: String,
 }
 
 impl Volume {
@@ -112,7 +118,14 @@ impl Volume {
             wanted: Wanted::default(),
             folder: None,
             formerly: BTreeMap::new(),
+            sources: BTreeSet::new(),
+            subpath: String::new(),
         }
+    }
+
+    /// Whether the volume replaces a temporary directory of the host, which is never copied.
+    pub fn is_scratch(&self) -> bool {
+        self.folder.as_deref().is_some_and(|folder| binds::SCRATCH.contains(&folder))
     }
 
     /// Whether each machine of its service has a volume of its own.

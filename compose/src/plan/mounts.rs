@@ -32,6 +32,7 @@ impl StoragePlan {
     fn add(&mut self, volume: Volume) -> Option<String> {
         let known = self.volumes.entry(volume.name.clone()).or_insert_with(|| volume.clone());
         known.wanted = known.wanted.most(volume.wanted);
+        known.sources.extend(volume.sources);
         for (key, name) in volume.formerly {
             known.formerly.entry(key).or_insert(name);
         }
@@ -117,6 +118,9 @@ impl ServiceContext<'_> {
             ("bind", Some(source)) => match self.bound(source, target, owner) {
                 Ok(BindSource::Volume(volume)) => volume,
                 Ok(BindSource::File(text)) => {
+                    if let Some(warning) = self.lost_writes(source).filter(|_| !read_only) {
+                        tell(Level::Warning, warning);
+                    }
                     let options = [(read_only, "ro"), (self.disk.is_program(source), "mode=555")];
                     let options = options.into_iter().filter(|(holds, _)| *holds).map(|(_, option)| option);
                     let (key, text) = entry(target, &options.collect::<Vec<_>>().join(","), &text);
@@ -129,7 +133,11 @@ impl ServiceContext<'_> {
             ("tmpfs", _) => return machine.tmpfs.push(in_memory(mount, target)),
             (kind, _) => return tell(Level::Refused, format!("mounts of the type {kind} are not possible here")),
         };
-        machine.volumes.push(format!("{}:{target}{}", volume.name, if read_only { ":ro" } else { "" }));
+        let subpath = match subpath_option(mount) {
+            Ok(subpath) => subpath,
+            Err(what) => return tell(Level::Refused, what),
+        };
+        machine.volumes.push(format!("{}:{target}{}{subpath}", volume.name, if read_only { ":ro" } else { "" }));
         if !read_only && !volume.is_own() {
             let writers = planned.writers.entry(volume.name.clone()).or_default();
             if !writers.iter().any(|(key, _)| key == self.key) {
@@ -200,7 +208,8 @@ impl ServiceContext<'_> {
         };
         let filled_from = filled_from.filter(|folder| self.disk.find(folder) == Some(Found::Folder));
         let external = declared.is_some_and(|volume| volume.is_set("external"));
-        Ok(Volume { external, filled_from, wanted, ..Volume::named(name) })
+        let sources = [text("name").unwrap_or(source).to_owned()].into();
+        Ok(Volume { external, filled_from, wanted, sources, ..Volume::named(name) })
     }
 
     /// Adds the service's configs as files.
@@ -275,6 +284,18 @@ impl ServiceContext<'_> {
         }
         let path = declared.text_of("file").ok_or("it has neither a file nor another content")?;
         self.disk.read(path, FILES_BYTES_MAX).map_err(|error| format!("cannot read {path}: {error}"))
+    }
+}
+
+/// The mount option for `volume.subpath`; empty if the whole volume is mounted.
+fn subpath_option(mount: &Node) -> Result<String, String> {
+    let options = mount.get("volume").filter(|_| mount.text_of("type") == Some("volume"));
+    let written = options.and_then(|options| options.text_of("subpath")).unwrap_or_default();
+    let subpath = crate::files::join(".", written);
+    match subpath.split('/').next() {
+        Some(".") => Ok(String::new()),
+        Some("" | "..") => Err(format!("invalid subpath {written:?}: expected a relative path inside the volume")),
+        _ => Ok(format!(":subpath={subpath}")),
     }
 }
 

@@ -125,6 +125,24 @@ secrets: {key: {file: key.txt}, tls: {external: true}}
 }
 
 #[test]
+fn a_writable_single_file_gets_a_warning_and_no_volume() {
+    let text = "services: {a: {image: a, volumes: ['./state.json:/state.json', './a.conf:/a.conf:ro']}}";
+    let plan = planned(&[("compose.yaml", text), ("state.json", "old"), ("a.conf", "")]).unwrap();
+    let warnings = told(&plan, Level::Warning);
+    assert!(warnings.len() == 1 && warnings[0].contains("writes to ./state.json are lost"), "{warnings:?}");
+    assert!(plan.services[0].machine.volumes.is_empty(), "files do not restrict placement");
+}
+
+#[test]
+fn a_subpath_must_be_inside_its_volume() {
+    let text = "services: {a: {image: a, volumes: [{type: volume, source: d, target: /d, volume: {subpath: SUB}}]}}\nvolumes: {d: }";
+    assert_eq!(of(&text.replace("SUB", "./a/b/")).services[0].machine.volumes, ["shop-d:/d:subpath=a/b"]);
+    for bad in ["/a", "a/../.."] {
+        assert!(told(&of(&text.replace("SUB", bad)), Level::Refused)[0].contains("invalid subpath"));
+    }
+}
+
+#[test]
 fn a_folder_is_one_volume_for_all_services() {
     let text = "
 services:
@@ -350,7 +368,7 @@ services:
     x-domains: [a.example/api=8080, b.example]
     networks: {front: , back: {priority: 5, ipv4_address: 10.5.0.7}}
     healthcheck: {test: curl localhost, interval: 90s, retries: 3}
-    volumes: ['data:/data', 'data:/again:ro', /cache]
+    volumes: ['data:/data', 'data:/again:ro', /cache, {type: volume, source: data, target: /in, read_only: true, volume: {subpath: a/b}}]
     configs: [{source: motd, target: /etc/motd, mode: 0400}]
     secrets: [{source: key, mode: 0400}]
     ulimits: {nofile: {soft: 1, hard: 2}}

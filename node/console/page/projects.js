@@ -40,6 +40,8 @@ export function projects(name, tab) {
 }
 
 const loss = { id: 'loss', label: 'Replace machines though data on their disks is lost', check: true };
+const syncFields = [{ id: 'sync', label: 'Overwrite changed files in mounted folders (--sync)', check: true },
+  { id: 'prune', label: 'Overwrite changed files and delete removed ones (--sync=delete)', check: true }];
 const planned = { role: 'deployer', says: plan, revision: (dry) => dry.revision, against: (dry, v) => dry.losses?.length > 0 && !v.loss && 'data would be lost' };
 const lossField = () => (S.form.rehearsal?.answer?.losses?.length || S.form.values.loss ? [loss] : []);
 const changes = (dry) => (dry?.changes || []).filter((c) => c.action !== 'keep').length;
@@ -52,13 +54,14 @@ export const forms = {
     return { ...planned, title: known ? `Deploy ${known}` : 'Deploy a compose file', up: known ? ['projects', known] : ['projects'], before: chooser, after: (v) => ['projects', v.name],
       button: (v, dry) => (changes(dry) ? `Make ${many(changes(dry), 'change')}` : 'Deploy'),
       fields: [{ id: 'name', label: 'Project', needed: true, start: known }, { id: 'compose', label: 'Compose file', needed: true, area: 16 },
-        { id: 'variables', label: 'Variables', area: 3, help: 'KEY=value, one a line, as in .env' }, { id: 'orphans', label: 'Delete services that the file does not have', check: true }, ...lossField()],
+        { id: 'variables', label: 'Variables', area: 3, help: 'KEY=value, one a line, as in .env' }, { id: 'orphans', label: 'Delete services that the file does not have', check: true },
+        ...others.length ? syncFields : [], ...lossField()],
       request(v) {
         if (!/^[a-z0-9][a-z0-9_-]*$/.test(v.name)) throw new Mistake(`“${v.name}” is not the name of a project: use a-z, 0-9, - and _`);
         return ['PUT', one('projects', v.name, WAIT), { source: { compose: v.compose, files: v.files, variables: Object.fromEntries(env(v.variables)) },
-          options: { wait: true, remove_orphans: !!v.orphans, accept_loss: !!v.loss } }];
+          options: { wait: true, remove_orphans: !!v.orphans, sync: !!(v.sync || v.prune), ...v.prune && { sync_delete: true }, accept_loss: !!v.loss } }];
       },
-      line: (v) => cli('up', '--project-name', v.name, !!v.file && ['--file', v.file], !!v.orphans && '--remove-orphans', '--wait', !!v.loss && '--yes') };
+      line: (v) => cli('up', '--project-name', v.name, !!v.file && ['--file', v.file], !!v.orphans && '--remove-orphans', v.prune ? '--sync=delete' : !!v.sync && '--sync', '--wait', !!v.loss && '--yes') };
   },
   'project-rollback': (name, version) => ({ ...planned, title: `Return ${name} to version ${version}`, up: ['projects', name], fields: lossField(), button: `Return to version ${version}`,
     request: (v) => ['POST', one('projects', name, `/rollback${WAIT}`), { to: +version, options: { wait: true, accept_loss: !!v.loss } }],

@@ -2,23 +2,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use clap::ValueEnum;
 use fabric::human;
 use smartnode_api::client::segment;
 use smartnode_api::types::{Answer, PlannedFolder, ProjectFolder, Volume};
 use smartnode_compose::files::{Files, Found};
+use smartnode_compose::plan::Plan;
+use smartnode_deploy::project::manifest::{Changes, Manifest};
 use smartnode_runtime::files::{Tree, pack_some};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::disk::{self, Disk};
-use super::folders::{Changes, Note, Survey, is_gone, mark};
+use super::folders::{Note, Survey, is_copied_with, is_gone};
 use crate::session::Session;
 use crate::upload::upload;
 
 /// Sockets and devices that are named.
 const NAMED: usize = 5;
+/// Limit for the fingerprints of all folders in one request. Files beyond it count as changed at the next `up`.
+const FINGERPRINTS_BYTES_MAX: usize = 12 << 20;
 
 /// Which changes of folders are copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -27,6 +31,8 @@ pub enum SyncMode {
     Changes,
     /// These, and files that were deleted here are deleted there.
     Delete,
+    /// All files, changed or not.
+    All,
 }
 
 /// What was sent of the folders of a project.
@@ -34,12 +40,13 @@ pub enum SyncMode {
 pub struct Sent {
     /// The folders for the request, by path.
     pub folders: BTreeMap<String, ProjectFolder>,
-    /// For when the request is done: each volume with its new note, and words for the user.
-    afterwards: Vec<(String, Note, Option<String>)>,
+    /// For when the request is done: each volume with its new note.
+    afterwards: Vec<(String, Note)>,
+    fingerprints_bytes: usize,
 }
 
 impl Sent {
-    /// Sends what the volumes of a plan need. `directory` is that of the project.
+    /// Sends what the volumes of a plan need. `directory` is that of the project. A dry run only reports changes.
     ///
     /// # Errors
     /// When a folder cannot be read, or does not fit.
@@ -57,94 +64,109 @@ impl Sent {
                 continue;
             }
             // Projects of version 0.3 may have several volumes for one folder, which all get the same.
-            let same = || planned.iter().filter(|other| other.path == *folder);
-            if sent.folders.contains_key(folder) {
+            let same: Vec<&PlannedFolder> = planned.iter().filter(|other| other.path == *folder).collect();
+            let empty = same.iter().find(|volume| volume.empty);
+            if sent.folders.contains_key(folder) || (empty.is_some() && session.global.dry_run) {
                 continue;
             }
-            let survey = Survey::of(folder)
+            let note = volume.volume_id.as_deref().and_then(Note::read);
+            let survey = Survey::of(folder, note.as_ref().map_or(&BTreeMap::new(), |note| &note.hashes))
                 .map_err(|error| CliError::new(Exit::Failed, format!("cannot copy the folder {folder}: {error}")))?;
-            let content = match same().find(|volume| volume.empty) {
+            let mut content = match empty {
                 Some(empty) => sent.whole(session, empty, survey).await?,
-                None => sent.changes(session, volume, survey, sync).await?,
+                None => sent.changes(session, &same, survey, note, sync).await?,
             };
+            content.fingerprints = content.fingerprints.filter(|_| volume.tracked).map(|all| sent.within_limit(all));
             sent.folders.insert(folder.clone(), content);
         }
         Ok(sent)
     }
 
+    fn within_limit(&mut self, mut fingerprints: Manifest) -> Manifest {
+        fingerprints.retain(|path, hash| {
+            self.fingerprints_bytes += path.len() + hash.len() + 6;
+            self.fingerprints_bytes <= FINGERPRINTS_BYTES_MAX
+        });
+        fingerprints
+    }
+
     async fn whole(&mut self, session: &Session, volume: &PlannedFolder, survey: Survey) -> Result<ProjectFolder> {
-        let (folder, mut content) = (&volume.path, ProjectFolder::default());
+        let folder = &volume.path;
+        let mut content = ProjectFolder { fingerprints: Some(survey.manifest()), ..ProjectFolder::default() };
         let users: Vec<&str> = volume.users.iter().map(String::as_str).collect();
         if !disk::is_empty(folder) || survey.has_meaning(nix::unistd::geteuid().as_raw(), &users) {
             check_size(volume.size_bytes, folder, survey.bytes)?;
             content.chunks = send(session, folder, None).await?;
             tell_special(session, folder, &survey.special);
         }
-        self.afterwards.push((
-            volume.volume.clone(),
-            Note { folder: folder.clone(), files: survey.files, told: 0 },
-            None,
-        ));
+        let note = Note { folder: folder.clone(), files: survey.files, hashes: survey.hashes };
+        self.afterwards.push((volume.volume.clone(), note));
         Ok(content)
     }
 
-    /// Sends what has changed in a folder since its volume was filled, or tells once that it has changed.
+    /// Lists the files that have changed since the last copy into the `volumes` of a folder, and uploads them for a sync.
     async fn changes(
         &mut self,
         session: &Session,
-        volume: &PlannedFolder,
+        volumes: &[&PlannedFolder],
         survey: Survey,
+        note: Option<Note>,
         sync: Option<SyncMode>,
     ) -> Result<ProjectFolder> {
-        let (folder, id) = (&volume.path, volume.volume_id.as_deref().unwrap_or_default());
-        let (known, mut content) = (Note::read(id), ProjectFolder { partial: true, ..ProjectFolder::default() });
-        let (is_known, before) = (known.is_some(), known.unwrap_or_default());
-        let Changes { changed, mut removed } = before.changes(&survey);
-        removed.retain(|path| is_gone(folder, path));
-        let Some(sync) = sync else {
-            let state = mark(&survey);
-            if is_known && !(changed.is_empty() && removed.is_empty()) && before.told != state {
-                session.say(&format!(
-                    "{} of {folder} changed since the last copy into volume {}: up --sync copies the changes",
-                    human::count(changed.len() + removed.len(), "file"),
-                    volume.volume
-                ));
-                // Without a note, it is said again.
-                let _ = Note { told: state, ..before }.write(id);
+        let (folder, mut current) = (&volumes[0].path, survey.manifest());
+        let is_unrecorded = volumes.iter().all(|volume| volume.copied.is_none());
+        let note = note.filter(|note| is_unrecorded || note.folder == *folder).unwrap_or_default();
+        let local = (is_unrecorded && !note.files.is_empty()).then(|| note.manifest(&survey));
+        let mut changes = Changes::between(volumes.iter().map(|it| it.copied.as_ref().or(local.as_ref())), &current);
+        changes.removed.retain(|path| is_gone(folder, path));
+        current.retain(|path, _| sync == Some(SyncMode::All) || note.has_other_permissions(&survey, path));
+        changes.changed.append(&mut current);
+        let deletes = sync == Some(SyncMode::Delete);
+        changes.describe(folder, sync.is_some(), deletes).iter().for_each(|line| session.say(line));
+
+        let mut content = ProjectFolder { partial: true, fingerprints: local, ..ProjectFolder::default() };
+        let mut files = note.files;
+        if sync.is_some() && !session.global.dry_run {
+            if !changes.changed.is_empty() {
+                let names = changes.changed.keys().map(|path| format!("./{path}")).collect();
+                content.chunks = send(session, folder, Some(names)).await?;
+                content.fingerprints.get_or_insert_default().append(&mut changes.changed);
             }
-            return Ok(content);
-        };
-        if !changed.is_empty() {
-            content.chunks =
-                send(session, folder, Some(changed.iter().map(|path| Path::new(".").join(path)).collect())).await?;
+            if deletes {
+                content.removed = changes.removed;
+                files.clear();
+            }
+            files.extend(survey.files);
         }
-        let mut files = survey.files;
-        if sync == SyncMode::Delete {
-            content.removed = removed;
-        } else if !removed.is_empty() {
-            let count = human::count(removed.len(), "file");
-            session
-                .say(&format!("{count} deleted from {folder} stay in the volume: up --sync=delete deletes them, too"));
-            // They are remembered for that.
-            files.extend(removed.into_iter().filter_map(|path| Some((path.clone(), *before.files.get(&path)?))));
-        }
-        let count = changed.len() + content.removed.len();
-        let words = format!("volume {} follows {} of {folder}", volume.volume, human::count(count, "file"));
-        let note = Note { folder: folder.clone(), files, told: 0 };
-        self.afterwards.push((volume.volume.clone(), note, (count > 0).then_some(words)));
+        self.afterwards
+            .push((volumes[0].volume.clone(), Note { folder: folder.clone(), files, hashes: survey.hashes }));
         Ok(content)
     }
 
-    /// Notes what the volumes have now. Without a note, changes of a folder are not noticed until the next `--sync`.
+    /// Saves the local notes. They are optional, so errors are ignored.
     pub async fn note(self, session: &mut Session) {
-        for (volume, note, words) in self.afterwards {
-            words.iter().for_each(|words| session.say(words));
+        for (volume, note) in self.afterwards {
             let path = session.tenant_path(&format!("volumes/{}", segment(&volume)));
             if let Ok(Answer { item, .. }) = session.client.get::<Answer<Volume>>(&path).await {
                 let _ = note.write(&item.id);
             }
         }
     }
+}
+
+/// Refuses a nested folder whose files would be missing from the volume of the folder around it.
+pub fn check_nested(plan: &Plan, planned: &[PlannedFolder]) -> Result<()> {
+    for (name, inner) in plan.volumes.iter().filter_map(|it| Some((&it.name, it.folder.as_ref()?))) {
+        let around = planned.iter().map(|it| &it.path).filter(|outer| Path::new(inner).starts_with(outer));
+        if let Some(outer) = around.max_by_key(|outer| outer.len()).filter(|outer| !is_copied_with(inner, outer)) {
+            let message = format!(
+                "{inner} cannot share the volume of {outer}: its path crosses a symbolic link or a mount point"
+            );
+            let hint = format!("mount its real path, or give it a separate volume: smartnode volume create {name}");
+            return Err(CliError::new(Exit::Usage, message).hint(hint));
+        }
+    }
+    Ok(())
 }
 
 /// Tells when a folder from outside of the project is not on this host. It may be on a node.
@@ -182,10 +204,10 @@ fn tell_special(session: &Session, folder: &str, special: &[String]) {
 
 /// Sends a folder, or some of its files, as an archive with owners, modes and times.
 #[expect(clippy::disallowed_methods, reason = "reads the user's files, which no seam covers")]
-async fn send(session: &Session, folder: &str, wanted: Option<BTreeSet<PathBuf>>) -> Result<Vec<String>> {
+async fn send(session: &Session, folder: &str, wanted: Option<BTreeSet<String>>) -> Result<Vec<String>> {
     let ((archive, into), path) = (io::pipe()?, format!("{folder}/."));
     let packed = tokio::task::spawn_blocking(move || {
-        let is_wanted = |name: &Path| wanted.as_ref().is_none_or(|wanted| wanted.contains(name));
+        let is_wanted = |name: &Path| wanted.as_ref().is_none_or(|wanted| wanted.contains(&*name.to_string_lossy()));
         pack_some(&Tree::here()?, &path, false, &is_wanted, BufWriter::new(into))
     });
     let chunks = upload(session, folder, archive).await?;

@@ -1,6 +1,7 @@
 //! Folders of this host that became volumes: what is in them, and what has changed since they were copied.
 //!
-//! Only this host sees its folders. So what was copied is noted here, for the user, by the id of the volume.
+//! The cluster records which files were copied. A local note adds owners and modes, which differ between hosts, and saves
+//! hashing unchanged files. It also replaces the cluster's record for volumes that version 0.4 filled.
 #![expect(clippy::disallowed_methods, reason = "reads files of the user, which no seam covers")]
 
 use std::collections::BTreeMap;
@@ -10,11 +11,9 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use smartnode_compose::plan::names::sum;
+use smartnode_deploy::project::manifest::{Manifest, fingerprint};
 use smartnode_settings::config::text;
 
-/// Most files of a folder whose changes are noticed.
-const FILES_MAX: usize = 100_000;
 /// Files take whole blocks of a volume.
 const BLOCK: u64 = 4096;
 /// Modes that a directory gets when nobody asks for one.
@@ -30,11 +29,31 @@ impl FileState {
     }
 }
 
+/// The fingerprint of a file, which stays valid until its inode changes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hashed {
+    inode: u64,
+    changed_at: (i64, i64),
+    fingerprint: String,
+}
+
+fn hash(path: &Path, meta: &Metadata) -> io::Result<String> {
+    if meta.is_file() {
+        fingerprint(fs::File::open(path)?, meta.mode() & 0o111 != 0)
+    } else if meta.is_symlink() {
+        Ok(fingerprint(fs::read_link(path)?.as_os_str().as_encoded_bytes(), false)? + "l")
+    } else {
+        Ok("fifo".to_owned())
+    }
+}
+
 /// What is in a folder.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Survey {
     /// Files and links, by their paths in the folder.
     pub files: BTreeMap<String, FileState>,
+    /// Fingerprints of the same files.
+    pub hashes: BTreeMap<String, Hashed>,
     /// Bytes that they need in a volume.
     pub bytes: u64,
     /// Sockets and devices, which are not copied.
@@ -48,7 +67,7 @@ impl Survey {
     ///
     /// # Errors
     /// When a part of it cannot be read.
-    pub fn of(folder: &str) -> io::Result<Self> {
+    pub fn of(folder: &str, cache: &BTreeMap<String, Hashed>) -> io::Result<Self> {
         let root = fs::metadata(folder)?;
         let (mut survey, mut open) = (Survey { own: FileState::of(&root), ..Survey::default() }, vec![PathBuf::new()]);
         while let Some(within) = open.pop() {
@@ -64,12 +83,26 @@ impl Survey {
                     open.extend((meta.dev() == root.dev()).then_some(path));
                 } else if kind.is_socket() || kind.is_char_device() || kind.is_block_device() {
                     survey.special.push(path.to_string_lossy().into_owned());
-                } else if survey.files.len() < FILES_MAX {
-                    survey.files.insert(path.to_string_lossy().into_owned(), FileState::of(&meta));
+                } else {
+                    let name = path.to_string_lossy().into_owned();
+                    survey.files.insert(name.clone(), FileState::of(&meta));
+                    let changed_at = (meta.ctime(), meta.ctime_nsec());
+                    let cached = cache.get(&name).filter(|it| (it.inode, it.changed_at) == (meta.ino(), changed_at));
+                    let fingerprint = match cached {
+                        Some(cached) => cached.fingerprint.clone(),
+                        // An unreadable file counts as changed, and fails only a command that copies it.
+                        None => hash(&entry.path(), &meta).unwrap_or_else(|_| "unreadable".to_owned()),
+                    };
+                    survey.hashes.insert(name, Hashed { inode: meta.ino(), changed_at, fingerprint });
                 }
             }
         }
         Ok(survey)
+    }
+
+    /// The manifest of the folder.
+    pub fn manifest(&self) -> Manifest {
+        self.hashes.iter().map(|(path, hashed)| (path.clone(), hashed.fingerprint.clone())).collect()
     }
 
     /// Whether the owner and the mode of an empty folder say something. Programs usually expect the owner that their
@@ -92,29 +125,25 @@ pub struct Note {
     pub folder: String,
     /// Its files at that time.
     pub files: BTreeMap<String, FileState>,
-    /// Identifies the later state of the folder that the user was told about; 0 for none.
+    /// Cached fingerprints.
     #[serde(default)]
-    pub told: u64,
-}
-
-/// Changes of a folder.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Changes {
-    /// New and changed files.
-    pub changed: Vec<String>,
-    /// Deleted files.
-    pub removed: Vec<String>,
+    pub hashes: BTreeMap<String, Hashed>,
 }
 
 impl Note {
-    /// What has changed since. Without a note, all files count as changed.
-    pub fn changes(&self, now: &Survey) -> Changes {
-        let is_new = |(path, state): &(&String, &FileState)| self.files.get(*path) != Some(*state);
-        let removed = self.files.keys().filter(|path| !now.files.contains_key(*path));
-        Changes {
-            changed: now.files.iter().filter(is_new).map(|(path, _)| path.clone()).collect(),
-            removed: removed.cloned().collect(),
-        }
+    /// The manifest of the last copy, judged by sizes and times. Files that have changed since get an empty fingerprint.
+    pub fn manifest(&self, now: &Survey) -> Manifest {
+        let entry = |(path, state): (&String, &FileState)| {
+            let unchanged = now.hashes.get(path).filter(|_| now.files.get(path) == Some(state));
+            (path.clone(), unchanged.map(|hashed| hashed.fingerprint.clone()).unwrap_or_default())
+        };
+        self.files.iter().map(entry).collect()
+    }
+
+    /// Whether the mode or owner of a file has changed since the last copy.
+    pub fn has_other_permissions(&self, now: &Survey, path: &str) -> bool {
+        let permissions = |&FileState(_, _, _, mode, uid, gid): &FileState| (mode, uid, gid);
+        self.files.get(path).zip(now.files.get(path)).is_some_and(|(old, new)| permissions(old) != permissions(new))
     }
 
     /// Reads the note about a volume.
@@ -136,15 +165,17 @@ impl Note {
     }
 }
 
-/// Whether nothing is at a path in a folder. A survey also leaves out files past its limit and those on other file
+/// Whether nothing is at a path in a folder. A survey also leaves out files on other file
 /// systems, and a directory may have taken the place of a file.
 pub fn is_gone(folder: &str, path: &str) -> bool {
     fs::symlink_metadata(Path::new(folder).join(path)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
-/// Identifies a state of a folder.
-pub fn mark(survey: &Survey) -> u64 {
-    sum(&serde_json::to_string(&survey.files).unwrap_or_default()).max(1)
+/// Whether a copy of `outer` includes the folder `inner`. Copies neither follow symbolic links nor cross file systems.
+pub fn is_copied_with(inner: &str, outer: &str) -> bool {
+    let device = fs::metadata(outer).ok().map(|meta| meta.dev());
+    let mut between = Path::new(inner).ancestors().take_while(|path| *path != Path::new(outer));
+    between.all(|path| fs::symlink_metadata(path).ok().is_none_or(|meta| meta.is_dir() && Some(meta.dev()) == device))
 }
 
 /// The file with the note about a volume.
@@ -158,6 +189,8 @@ fn place(volume: &str) -> Option<PathBuf> {
 mod tests {
     use std::os::unix::net::UnixListener;
 
+    use smartnode_deploy::project::manifest::Changes;
+
     use super::*;
 
     #[test]
@@ -168,21 +201,21 @@ mod tests {
         fs::write(at("conf/a"), "1").unwrap();
         fs::write(at("b"), "1").unwrap();
         let _socket = UnixListener::bind(at("conf/live.sock")).unwrap();
-        let survey = || Survey::of(folder.path().to_str().unwrap()).unwrap();
+        let survey = || Survey::of(folder.path().to_str().unwrap(), &BTreeMap::new()).unwrap();
         let before = survey();
         assert_eq!(before.special, ["conf/live.sock"]);
         assert_eq!(before.bytes % BLOCK, 0);
         let note = Note { files: before.files.clone(), ..Note::default() };
-        assert_eq!(note.changes(&survey()), Changes::default());
+        assert_eq!(note.manifest(&survey()), before.manifest());
 
         fs::write(at("conf/a"), "12").unwrap();
         fs::write(at("conf/c"), "").unwrap();
         fs::remove_file(at("b")).unwrap();
-        let changes = note.changes(&survey());
-        assert_eq!(changes.changed, ["conf/a", "conf/c"]);
-        assert_eq!(changes.removed, ["b"]);
-        assert_ne!(mark(&before), mark(&survey()));
-        assert_eq!(Note::default().changes(&survey()).changed.len(), 2, "nothing is known of it");
+        for copied in [before.manifest(), note.manifest(&survey())] {
+            let changes = Changes::between([Some(&copied)], &survey().manifest());
+            assert_eq!(changes.changed.keys().collect::<Vec<_>>(), ["conf/a", "conf/c"]);
+            assert_eq!(changes.removed, ["b"]);
+        }
     }
 
     #[test]
@@ -191,9 +224,11 @@ mod tests {
         fs::write(folder.path().join("beyond"), "").unwrap();
         fs::create_dir(folder.path().join("was-a-file")).unwrap();
         std::os::unix::fs::symlink("nowhere", folder.path().join("link")).unwrap();
-        let name = |name: &str| (name.to_owned(), FileState::default());
-        let files = ["beyond", "deleted", "link", "was-a-file"].map(name).into();
-        let mut removed = Note { files, ..Note::default() }.changes(&Survey::default()).removed;
+        let root = folder.path().to_str().unwrap();
+        assert!(
+            is_copied_with(&format!("{root}/was-a-file/new"), root) && !is_copied_with(&format!("{root}/link/a"), root)
+        );
+        let mut removed = vec!["beyond", "deleted", "link", "was-a-file"];
         removed.retain(|path| is_gone(folder.path().to_str().unwrap(), path));
         assert_eq!(removed, ["deleted"]);
     }

@@ -6,13 +6,14 @@ use fabric::codes;
 use fabric::human::count;
 use serde::Serialize;
 use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{PlannedAction, PullWhen, PutProject, RollBackProject, UpOptions};
+use smartnode_api::types::{DeploymentPlan, PlannedAction, PullWhen, PutProject, RollBackProject, UpOptions};
 use smartnode_compose::plan::{self, Plan};
-use smartnode_compose::{Level, Project};
+use smartnode_compose::{Files, Level, Project};
+use smartnode_deploy::project::nest_folders;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::disk::Disk;
-use super::fill::{Sent, SyncMode};
+use super::fill::{Sent, SyncMode, check_nested};
 use super::images::{images, logins};
 use super::project::{ProjectArgs, path, placed, source, tell, wrong};
 use crate::image::PullPolicy;
@@ -35,7 +36,7 @@ pub struct UpArgs {
     /// Delete the services of the project that its files no longer have
     #[arg(long)]
     remove_orphans: bool,
-    /// Copy changed files of folders again; =delete also deletes those that are no longer here
+    /// Copy changed files of folders again; =delete also deletes those that are no longer here; =all also copies unchanged files
     #[arg(long, value_name = "WHAT", num_args = 0..=1, require_equals = true, default_missing_value = "changes")]
     sync: Option<SyncMode>,
     /// Return to the last version that has worked, or =N to that one, and leave the files unread
@@ -74,10 +75,10 @@ pub async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     let project = args.project.load(&args.services)?;
     let plan = plan::plan_of(&Disk, &project, &args.services).map_err(wrong)?;
     tell(session.global.quiet, &plan.remarks, Level::Info);
-    if session.global.dry_run {
-        output::one(session.global.output, &plan, &plan.project, || shown(&plan))?;
-    }
     if let refused @ 1.. = plan.refused().count() {
+        if session.global.dry_run {
+            print_plan(session, &plan, None)?;
+        }
         let words = format!("{} of the file cannot be done; nothing was changed", count(refused, "thing"));
         return Err(CliError::new(Exit::Usage, words).hint("change what is told as `not possible` above"));
     }
@@ -85,13 +86,14 @@ pub async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     let mut asked = PutProject { source: source(&project)?, options, ..PutProject::default() };
     let path = path(session, &project.name);
     if session.global.dry_run {
-        return rehearse(session, (&project, &plan), &path, &asked).await;
+        return rehearse(session, (&project, &plan), &path, &asked, args.sync).await;
     }
     asked.images = images(session, &project, &plan, (args.pull, args.build)).await?;
     let mut sent = Sent::default();
     if plan.volumes.iter().any(|volume| volume.folder.is_some() || volume.filled_from.is_some()) {
         let planned =
             order::plan(session, Method::PUT, &path, &asked).await.map_err(|failure| placed(&project, failure))?;
+        check_nested(&plan, &planned.folders)?;
         sent = Sent::of(session, &planned.folders, &project.folder, args.sync).await?;
         asked.source.folders.append(&mut sent.folders);
     }
@@ -131,9 +133,21 @@ async fn carry_out<B: Serialize>(
 }
 
 /// Says what the cluster would change. Without a node that can check the project, the plan of the files is all.
-async fn rehearse(session: &Session, (project, plan): (&Project, &Plan), path: &str, asked: &PutProject) -> Result<()> {
-    match order::plan(session, Method::PUT, path, asked).await {
-        Ok(planned) => tell_plan(session, &planned),
+async fn rehearse(
+    session: &Session,
+    (project, plan): (&Project, &Plan),
+    path: &str,
+    asked: &PutProject,
+    sync: Option<SyncMode>,
+) -> Result<()> {
+    let checked = order::plan(session, Method::PUT, path, asked).await;
+    print_plan(session, plan, checked.as_ref().ok())?;
+    match checked {
+        Ok(planned) => {
+            tell_plan(session, &planned);
+            check_nested(plan, &planned.folders)?;
+            Sent::of(session, &planned.folders, &project.folder, sync).await?;
+        }
         // A dry run builds nothing.
         Err(failure) if failure.class == Class::NotFound && !plan.builds.is_empty() => {
             session.say("dry run: images would be built first, and the rest is not checked");
@@ -146,8 +160,36 @@ async fn rehearse(session: &Session, (project, plan): (&Project, &Plan), path: &
     Ok(())
 }
 
+/// Prints a plan. The volumes of folders depend on existing data, so they come from the cluster's plan if there is one.
+fn print_plan(session: &Session, plan: &Plan, checked: Option<&DeploymentPlan>) -> Result<()> {
+    let mut plan = plan.clone();
+    if checked.is_none_or(|checked| !checked.mounts.is_empty()) {
+        nest_folders(&mut plan);
+    }
+    if let Some(checked) = checked {
+        let local: Vec<_> = plan.volumes.extract_if(.., |it| it.folder.is_some() && !it.is_scratch()).collect();
+        for folder in &checked.folders {
+            if plan.volumes.iter().all(|volume| volume.name != folder.volume) {
+                let same = local.iter().find(|volume| volume.folder.as_ref() == Some(&folder.path));
+                plan.volumes.push(plan::Volume {
+                    filled_from: Disk.find(&folder.path).map(|_| folder.path.clone()),
+                    wanted: same.map(|volume| volume.wanted).unwrap_or_default(),
+                    ..plan::Volume::named(folder.volume.clone())
+                });
+            }
+        }
+        plan.volumes.sort_by(|one, other| one.name.cmp(&other.name));
+        for service in &mut plan.services {
+            if let Some(mounts) = checked.mounts.get(&service.name) {
+                service.machine.volumes.clone_from(mounts);
+            }
+        }
+    }
+    output::one(session.global.output, &plan, &plan.project, || shown(&plan))
+}
+
 /// Says the changes of a plan, and its notes.
-pub fn tell_plan(session: &Session, plan: &smartnode_api::types::DeploymentPlan) {
+pub fn tell_plan(session: &Session, plan: &DeploymentPlan) {
     for change in &plan.changes {
         let done = match change.action {
             PlannedAction::Keep => continue,

@@ -1,19 +1,21 @@
 //! `down`: deletes a project. Volumes are only deleted on request.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use fabric::codes;
 use fabric::model::SERVICE_LABEL;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smartnode_api::backend::Result;
-use smartnode_api::types::{Machine, Network, PlannedAction, PlannedChange};
+use smartnode_api::types::{DeploymentPlan, Machine, Network, PlannedAction, PlannedChange};
 use smartnode_compose::plan::names::plain;
 use smartnode_compose::plan::{Plan, Secret};
 
 use super::fill::{FILL, PROJECT_LABEL};
+use super::layout::Layout;
 use super::steps::Present;
-use super::storage;
-use crate::Job;
+use super::{claims, storage};
+use crate::{Claims, Job, ORIGIN_LEVEL};
 
 /// The order to end a project. Its services name what else it has, so that is found before they are deleted.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -21,6 +23,11 @@ pub struct Down {
     networks: BTreeSet<String>,
     secrets: BTreeSet<String>,
     volumes: BTreeSet<String>,
+    /// The project's new claims on volumes that stay. An empty claim is released.
+    #[serde(default)]
+    claims: BTreeMap<String, BTreeSet<String>>,
+    #[serde(default)]
+    notes: Vec<String>,
 }
 
 impl Down {
@@ -28,10 +35,18 @@ impl Down {
     pub(super) async fn of(
         job: &Job<'_>,
         name: &str,
-        planned: Option<&Plan>,
+        mut planned: Option<Plan>,
+        directory: &str,
         with_volumes: bool,
-    ) -> Result<(Self, Vec<PlannedChange>)> {
+    ) -> Result<(Self, DeploymentPlan)> {
         let services: Vec<Present> = job.list("services", Some(&format!("{PROJECT_LABEL}={name}"))).await?;
+        let in_use = &storage::mounted(&services);
+        let (existing, level) = (storage::volumes(job).await?, job.site.level());
+        if let Some(plan) = &mut planned {
+            Layout { whole: &plan.clone(), directory, volumes: &existing, claims: &job.site.claims(), in_use, level }
+                .apply(plan);
+        }
+        let planned = planned.as_ref();
         let own = format!("{}-", plain(name));
         let listed = |field: &str, name_of: fn(&Value) -> Option<String>| {
             let all = services.iter().filter_map(|service| service.spec["machine"][field].as_array()).flatten();
@@ -47,17 +62,43 @@ impl Down {
             networks.retain(|name| !plan.networks.iter().any(|network| network.external && network.name == *name));
             volumes.retain(|name| !plan.volumes.iter().any(|volume| volume.external && volume.name == *name));
         }
-        let there = if with_volumes { storage::volumes(job).await? } else { storage::Volumes::new() };
         let of_file = planned.iter().flat_map(|plan| &plan.services).map(|service| service.name.clone());
         let names = services.iter().map(|service| service.name.clone()).chain(of_file).collect();
-        volumes.extend(storage::own_volumes(&there, &volumes, &names));
-        volumes.retain(|name| there.contains_key(name));
+        volumes.extend(storage::own_volumes(&existing, &volumes, &names));
+        volumes.retain(|name| with_volumes && existing.contains_key(name));
+        let claims = claims::load(job, name, &existing, &volumes).await?;
         let there: Vec<Network> = job.list("networks", None).await?;
         networks.retain(|name| there.iter().any(|network| network.name == *name));
-        let down = Down { networks, secrets: secrets(&services, planned, &own), volumes };
+        let mut down = Down { networks, secrets: secrets(&services, planned, &own), volumes, ..Down::default() };
+        down.keep_shared(name, &claims);
+        if let Some(plan) = planned.filter(|_| !with_volumes && level >= ORIGIN_LEVEL) {
+            down.claim_mounted(plan, in_use, &claims);
+        }
         let gone = services.iter().map(|service| ("service", &service.name)).chain(down.others());
         let changes = gone.map(|(kind, name)| PlannedChange::new(PlannedAction::Delete, kind, name)).collect();
-        Ok((down, changes))
+        let plan = DeploymentPlan { changes, notes: down.notes.clone(), ..DeploymentPlan::default() };
+        Ok((down, plan))
+    }
+
+    /// Excludes the volumes of other projects from deletion.
+    fn keep_shared(&mut self, project: &str, all: &BTreeMap<String, Claims>) {
+        for (volume, claims) in all {
+            if let Some(other) = claims.keys().find(|other| *other != project)
+                && self.volumes.remove(volume)
+            {
+                self.notes.push(format!("volume {volume} is not deleted: it holds data of project {other}"));
+                self.claims.extend(claims.contains_key(project).then(|| (volume.clone(), BTreeSet::new())));
+            }
+        }
+    }
+
+    /// Claims the volumes of a project from version 0.4, whose services are the only evidence that it uses them.
+    fn claim_mounted(&mut self, plan: &Plan, mounted: &BTreeSet<String>, all: &BTreeMap<String, Claims>) {
+        for volume in plan.volumes.iter().filter(|volume| !volume.external && mounted.contains(&volume.name)) {
+            if all.get(&volume.name).is_some_and(|claims| !claims.contains_key(&plan.project)) {
+                self.claims.insert(volume.name.clone(), volume.sources.clone());
+            }
+        }
     }
 
     /// What is deleted after the services, each with its kind.
@@ -68,6 +109,18 @@ impl Down {
 
     /// Does what is left of the order.
     pub(crate) async fn run(&self, job: &Job<'_>, name: &str) -> Result<()> {
+        self.notes.iter().for_each(|note| job.say(note));
+        for (volume, sources) in &self.claims {
+            match job.site.claim(volume, name, sources).await {
+                // A tenant that has exhausted its quota must still be able to delete a project.
+                Err(failure)
+                    if matches!(failure.refusal.code.as_str(), codes::QUOTA | codes::LIMIT | codes::NOT_FOUND) =>
+                {
+                    job.say(format!("failed to record the owner of volume {volume}: {failure}"));
+                }
+                claimed => claimed?,
+            }
+        }
         let label = format!("{PROJECT_LABEL}={name}");
         end(job, &job.list::<Present>("services", Some(&label)).await?).await?;
         for machine in job.list::<Machine>("machines", Some(&label)).await? {

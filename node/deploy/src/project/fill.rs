@@ -1,27 +1,24 @@
 //! Copies folders of a client into volumes: all of a folder into a new volume, before any service uses it, and later
 //! changes on request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use fabric::codes;
-use fabric::ids::Digest;
-use serde::{Deserialize, Serialize};
+use fabric::model::VolumeMount;
 use serde_json::{Value, json};
 use smartnode_api::HIDDEN;
 use smartnode_api::backend::Result;
 use smartnode_api::direct::Method;
 use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{
-    CreateVolume, Desired, Machine, MachineState, PlannedFolder, ProjectSource, Volume, parse_chunks,
-};
-use smartnode_compose::files::join;
-use smartnode_compose::parcel::Parcel;
+use smartnode_api::types::{CreateVolume, Desired, Machine, MachineState, PlannedFolder, Volume};
 use smartnode_compose::plan::{self, Plan, Service};
 
 use super::images::Images;
+use super::manifest::{self, Manifest};
 use super::storage::{Volumes, name_of};
-use super::wishes::directory;
-use crate::Job;
+use super::uploads::Sent;
+use crate::{Job, ORIGIN_LEVEL, unpack};
 
 /// The label that all machines of a project have.
 pub const PROJECT_LABEL: &str = "project";
@@ -31,66 +28,10 @@ pub const FILL: &str = "-fill";
 const WAITER: &str = "/bin/sleep";
 /// Where they have the volume.
 const PLACE: &str = "/fill";
-
-/// What a client has sent of a folder.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Sent {
-    /// A tar archive.
-    chunks: Vec<Digest>,
-    /// It has changes alone.
-    partial: bool,
-    /// Paths in the folder that are to be deleted.
-    removed: Vec<String>,
-}
-
-/// The folders of a request, by their absolute paths. Those that came as single files are packed, and kept as chunks.
-pub async fn sent(
-    job: &Job<'_>,
-    source: &ProjectSource,
-    parcel: &Parcel,
-    plan: &Plan,
-) -> Result<BTreeMap<String, Sent>> {
-    let (mut all, directory) = (BTreeMap::new(), directory(source));
-    for (path, folder) in &source.folders {
-        if let Some(path) = folder.removed.iter().find(|path| path.split('/').any(|part| matches!(part, "" | ".."))) {
-            return Err(Failure::invalid("removed", path, "a path within the folder"));
-        }
-        let sent =
-            Sent { chunks: parse_chunks(&folder.chunks)?, partial: folder.partial, removed: folder.removed.clone() };
-        all.insert(join(&directory, path), sent);
-    }
-    for folder in plan.volumes.iter().filter_map(|volume| volume.filled_from.as_ref()) {
-        if !all.contains_key(folder) {
-            let archive =
-                archive(parcel, folder).map_err(|error| Failure::invalid("files", folder, error.to_string()))?;
-            all.insert(folder.clone(), Sent { chunks: job.site.keep(archive).await?, ..Sent::default() });
-        }
-    }
-    Ok(all)
-}
-
-/// A tar archive of the files in a folder, which belong to root and which everybody may read.
-fn archive(parcel: &Parcel, folder: &str) -> std::io::Result<Vec<u8>> {
-    let (mut archive, mut made) = (tar::Builder::new(Vec::new()), std::collections::BTreeSet::new());
-    let mut add = |path: &str, kind, mode, bytes: &[u8]| {
-        let mut header = tar::Header::new_gnu();
-        header.set_entry_type(kind);
-        header.set_mode(mode);
-        header.set_size(bytes.len() as u64);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(0);
-        archive.append_data(&mut header, path, bytes)
-    };
-    add(".", tar::EntryType::Directory, 0o755, &[])?;
-    for (path, content) in parcel.below(folder) {
-        for above in path.match_indices('/').map(|(at, _)| &path[..at]).filter(|above| made.insert(*above)) {
-            add(above, tar::EntryType::Directory, 0o755, &[])?;
-        }
-        add(path, tar::EntryType::Regular, if content.is_program { 0o755 } else { 0o644 }, &content.bytes)?;
-    }
-    archive.into_inner()
-}
+/// Marks a helper of a volume that already has content. If such a helper is left behind, the volume is not filled again.
+const SYNC_LABEL: &str = "sync";
+/// Number of directories that one helper creates.
+const DIRECTORIES_PER_HELPER: usize = 32;
 
 /// What copying needs to know.
 pub struct Filling<'a> {
@@ -119,7 +60,17 @@ impl Filling<'_> {
     /// incomplete.
     fn is_empty(&self, volume: &str) -> bool {
         let is_used = self.there.get(volume).is_some_and(|there| there.node.is_some() || there.nfs.is_some());
-        !is_used || self.machines.iter().any(|it| it.name == helper_of(volume) && it.desired != Desired::Deleted)
+        let is_filling =
+            |helper: &Machine| helper.desired != Desired::Deleted && !helper.spec.labels.contains_key(SYNC_LABEL);
+        !is_used || self.leftover(volume).is_some_and(is_filling)
+    }
+
+    fn leftover(&self, volume: &str) -> Option<&Machine> {
+        self.machines.iter().find(|machine| machine.name == helper_of(volume))
+    }
+
+    fn manifest(&self, volume: &str) -> Option<Manifest> {
+        unpack(&self.job.site.manifest(volume)).ok()
     }
 
     /// The volumes of folders, for a plan.
@@ -132,6 +83,11 @@ impl Filling<'_> {
                 volume: name.clone(),
                 volume_id: there.map(|there| there.id.clone()),
                 empty: self.is_empty(name),
+                tracked: self.job.site.level() >= ORIGIN_LEVEL,
+                copied: self
+                    .manifest(name)
+                    .filter(|_| !self.is_empty(name))
+                    .map(|all| manifest::below(all, &volume.subpath)),
                 size_bytes: match (there, volume.wanted.size_bytes) {
                     (None, Some(wanted)) => wanted,
                     (Some(_), Some(wanted)) if size > 0 => size.max(wanted),
@@ -140,51 +96,115 @@ impl Filling<'_> {
                 users: self.users(name).iter().map(|service| service.machine.user.clone()).collect(),
             })
         };
-        self.plan.volumes.iter().filter(|volume| !volume.is_own()).filter_map(planned).collect()
+        self.plan.volumes.iter().filter(|volume| !volume.is_own() && !volume.is_scratch()).filter_map(planned).collect()
     }
 
     /// Fills new volumes, and with `sync` copies into the others, too.
     pub async fn all(&self, folders: &BTreeMap<String, Sent>, sync: bool) -> Result<()> {
-        for volume in self.plan.volumes.iter().filter(|volume| !volume.is_own()) {
-            let (Some(folder), name) = (&volume.filled_from, &volume.name) else { continue };
-            let sent = folders.get(folder);
-            // An earlier runner may have started a helper for changes alone.
-            let goes_on =
-                sent.is_some_and(|sent| sent.partial) && self.job.site.has_written("create-machine", &helper_of(name));
-            match (self.is_empty(name) && !goes_on, sent) {
-                (true, None) => self.job.say(format!("volume {name} begins empty: versions do not keep {folder}")),
-                (true, Some(sent)) if sent.partial => {
-                    let words = format!("volume {name} needs all of {folder}, and the request has only its changes");
-                    return Err(Failure::new("conflict", words).hint("repeat the command"));
-                }
-                (true, Some(sent)) if !sent.chunks.is_empty() => {
-                    // If the copy fails, the helper stays, so that the next run continues.
-                    self.copy(self.helper(name).await?, sent).await?;
-                    self.job.say(format!("volume {name} has the content of {folder}"));
-                }
-                (false, Some(sent)) if sync && !(sent.chunks.is_empty() && sent.removed.is_empty()) => {
-                    let writer = match self.running(name) {
-                        Some(writer) => Some(writer),
-                        None => self.helper(name).await?,
-                    };
-                    self.copy(writer, sent).await?;
-                }
-                _ => {}
+        for volume in &self.plan.volumes {
+            let Some(folder) = volume.filled_from.as_ref().or(volume.folder.as_ref()) else { continue };
+            if let Some(helper) = self.leftover(&volume.name).filter(|_| !self.is_empty(&volume.name)) {
+                self.end(&helper.name).await?;
+            }
+            self.fill(volume, folder, folders.get(folder).filter(|_| volume.filled_from.is_some()), sync).await?;
+            self.create_subpaths(&volume.name).await?;
+        }
+        Ok(())
+    }
+
+    async fn fill(&self, volume: &plan::Volume, folder: &str, sent: Option<&Sent>, sync: bool) -> Result<()> {
+        let (name, nothing) = (&volume.name, Sent::default());
+        // A node of version 0.4 may have started an unlabelled helper for this sync.
+        let resumes =
+            sent.is_some_and(|sent| sent.partial) && self.job.site.has_written("create-machine", &helper_of(name));
+        let is_new = self.is_empty(name) && !resumes;
+        if is_new && sent.is_none() && volume.filled_from.is_some() {
+            self.job.say(format!("volume {name} begins empty: versions do not keep {folder}"));
+        }
+        let sent = sent.unwrap_or(&nothing);
+        if is_new && sent.partial {
+            let words = format!("volume {name} needs all of {folder}, and the request has only its changes");
+            return Err(Failure::new("conflict", words).hint("repeat the command"));
+        }
+        if sent.chunks.is_empty() && sent.removed.is_empty() {
+            return if is_new || !sent.fingerprints.is_empty() {
+                self.record(volume, sent, is_new).await
+            } else {
+                Ok(())
+            };
+        }
+        if !is_new && !sync {
+            return Ok(());
+        }
+        let writer = match self.running(volume).filter(|_| !self.is_empty(name)) {
+            Some(writer) => Some(writer),
+            None => self.helper(name, &[mount(name, PLACE.to_owned(), &volume.subpath)], is_new).await?,
+        };
+        let (Some(writer), site) = (writer, self.job.site) else { return Ok(()) };
+        // If the first copy fails, its helper stays, so that the next run continues.
+        if !sent.chunks.is_empty() {
+            site.unpack(&writer.machine, &writer.path, &sent.chunks).await?;
+        }
+        let removed: Vec<String> = sent.removed.iter().map(|gone| format!("{}/{gone}", writer.path)).collect();
+        site.remove(&writer.machine, &removed).await?;
+        self.record(volume, sent, is_new).await?;
+        self.release(writer).await?;
+        self.job.say(match is_new {
+            true => format!("volume {name} has the content of {folder}"),
+            false => format!("volume {name} synced with {folder}"),
+        });
+        Ok(())
+    }
+
+    /// Updates the volume's manifest after a copy.
+    async fn record(&self, volume: &plan::Volume, sent: &Sent, is_new: bool) -> Result<()> {
+        let (name, site, prefix) = (&volume.name, self.job.site, manifest::prefix(&volume.subpath));
+        if site.level() < ORIGIN_LEVEL {
+            return Ok(());
+        }
+        let mut files = self.manifest(name).filter(|_| !is_new).unwrap_or_default();
+        if !sent.fingerprints.is_empty() {
+            let copied: Manifest = unpack(&site.read(&sent.fingerprints).await?)?;
+            files.extend(copied.into_iter().map(|(path, hash)| (format!("{prefix}{path}"), hash)));
+        } else if !sent.chunks.is_empty() {
+            // The client did not describe its archive, so the manifest is no longer reliable.
+            return site.set_manifest(name, &[]).await;
+        }
+        for path in &sent.removed {
+            files.remove(&format!("{prefix}{path}"));
+        }
+        let total = files.len();
+        let packed = manifest::pack_within_limit(&mut files);
+        if files.len() < total {
+            self.job.say(format!(
+                "volume {name}: only {} of {total} files can be tracked; the others always count as changed",
+                files.len()
+            ));
+        }
+        site.set_manifest(name, &packed).await
+    }
+
+    /// Creates the directories of new read-only mounts. Docker creates a missing folder, but here only a writer can.
+    async fn create_subpaths(&self, volume: &str) -> Result<()> {
+        let deployed: BTreeSet<&String> = self.machines.iter().flat_map(|machine| &machine.spec.volumes).collect();
+        let planned = self.plan.services.iter().flat_map(|service| &service.machine.volumes);
+        let new = planned.filter(|text| !deployed.contains(text)).filter_map(|text| VolumeMount::parse(text));
+        let new = new.filter(|it| it.source == volume && it.read_only && !it.subpath.is_empty());
+        let mounts: Vec<String> =
+            new.enumerate().map(|(at, it)| mount(volume, format!("{PLACE}/{at}"), &it.subpath)).collect();
+        for mounts in mounts.chunks(DIRECTORIES_PER_HELPER) {
+            if let Some(helper) = self.helper(volume, mounts, false).await? {
+                self.release(helper).await?;
             }
         }
         Ok(())
     }
 
-    async fn copy(&self, writer: Option<Writer>, sent: &Sent) -> Result<()> {
-        let (Some(Writer { machine, path, is_helper }), site) = (writer, self.job.site) else { return Ok(()) };
-        if !sent.chunks.is_empty() {
-            site.unpack(&machine, &path, &sent.chunks).await?;
-        }
-        site.remove(&machine, &sent.removed.iter().map(|gone| format!("{path}/{gone}")).collect::<Vec<_>>()).await?;
+    async fn release(&self, Writer { machine, is_helper, .. }: Writer) -> Result<()> {
         if is_helper {
             self.end(&machine).await?;
             // Usually there is no such image.
-            let _ = site.forget_image(&machine).await;
+            let _ = self.job.site.forget_image(&machine).await;
         }
         Ok(())
     }
@@ -200,20 +220,28 @@ impl Filling<'_> {
         self.plan.services.iter().filter(uses).collect()
     }
 
-    /// A machine of the project that runs and writes to a volume.
-    fn running(&self, volume: &str) -> Option<Writer> {
-        self.machines.iter().filter(|machine| machine.status.state == MachineState::Running).find_map(|machine| {
-            let mut mounts = machine.spec.volumes.iter().map(|mount| mount.split(':').collect::<Vec<&str>>());
-            let path = mounts.find_map(|mount| match mount[..] {
-                [name, path] | [name, path, "rw"] if name == volume => Some(path.to_owned()),
-                _ => None,
-            })?;
-            Some(Writer { machine: machine.name.clone(), path, is_helper: machine.name == helper_of(volume) })
+    /// A running machine of the project that can write to the whole folder.
+    fn running(&self, volume: &plan::Volume) -> Option<Writer> {
+        let running = self
+            .machines
+            .iter()
+            .filter(|it| it.status.state == MachineState::Running && it.desired == Desired::Running);
+        running.filter(|it| it.name != helper_of(&volume.name)).find_map(|Machine { name, spec, .. }| {
+            let mounts: Vec<VolumeMount> = spec.volumes.iter().filter_map(|text| VolumeMount::parse(text)).collect();
+            let own =
+                mounts.iter().find(|it| it.source == volume.name && it.subpath == volume.subpath && !it.read_only)?;
+            // Files that are written below another mount would not reach this volume.
+            let others = spec.tmpfs.iter().chain(spec.files.keys()).chain(spec.secrets.keys()).map(|it| name_of(it));
+            let mut paths = others.chain(mounts.iter().filter(|it| *it != own).map(|it| it.path.as_str()));
+            let is_covered = paths.any(|path| Path::new(path).starts_with(&own.path));
+            (!is_covered).then(|| Writer { machine: name.clone(), path: own.path.clone(), is_helper: false })
         })
     }
 
-    /// Starts a machine that mounts the volume and waits.
-    async fn helper(&self, volume: &str) -> Result<Option<Writer>> {
+    /// Starts a machine that has these mounts of the volume and waits.
+    async fn helper(&self, volume: &str, mounts: &[String], is_first_copy: bool) -> Result<Option<Writer>> {
+        let mut labels = BTreeMap::from([(PROJECT_LABEL, self.plan.project.as_str())]);
+        labels.extend((!is_first_copy).then_some((SYNC_LABEL, "true")));
         let (job, users) = (&self.job, self.users(volume));
         let Some(image) = users.first().and_then(|service| self.images.get(&service.key)) else { return Ok(None) };
         let (helper, node) = (helper_of(volume), self.node_of(&users).await?);
@@ -221,7 +249,7 @@ impl Filling<'_> {
         let machine = |image: &str| {
             let spec = json!({
                 "image": image, "entrypoint": [WAITER], "command": ["86400"], "user": "0", "restart": "never",
-                "volumes": [format!("{volume}:{PLACE}")], "labels": { PROJECT_LABEL: self.plan.project },
+                "volumes": mounts, "labels": labels,
                 "health": { "test": ["NONE"] }, "node": node,
             });
             json!({ "name": helper, "spec": spec })
@@ -263,6 +291,10 @@ impl Filling<'_> {
         }
         Ok(None)
     }
+}
+
+fn mount(volume: &str, path: String, subpath: &str) -> String {
+    VolumeMount { source: volume.to_owned(), path, read_only: false, subpath: subpath.to_owned() }.to_string()
 }
 
 /// The name of the machine that fills a volume.

@@ -3,13 +3,17 @@
 //! Services, networks and volumes have the project as a label, or as the prefix of their names. So a project that smartnode 0.3
 //! has started needs no record, and gets its first version with its next `up`.
 
+mod claims;
 mod down;
 mod fill;
 mod images;
+mod layout;
+pub mod manifest;
 mod services;
 mod steps;
 mod storage;
 mod up;
+mod uploads;
 mod wishes;
 
 use std::collections::BTreeMap;
@@ -18,13 +22,14 @@ use smartnode_api::backend::Result;
 use smartnode_api::direct::Method;
 use smartnode_api::failure::{Class, Failure};
 use smartnode_api::types::{
-    DeploymentPlan, EndProject, PlannedAction, PlannedChange, ProjectChange, ProjectService, PullWhen, PutProject,
-    RollBackProject, Secret, SetSecret,
+    EndProject, PlannedAction, PlannedChange, ProjectChange, ProjectService, PullWhen, PutProject, RollBackProject,
+    Secret, SetSecret,
 };
 use smartnode_compose::plan::{self, Plan};
 
 pub use self::down::Down;
 pub use self::fill::PROJECT_LABEL;
+pub use self::layout::nest_folders;
 use self::steps::Present;
 pub use self::up::Up;
 use self::up::{check_losses, label, present_version};
@@ -78,9 +83,12 @@ async fn bring_up(job: &Job<'_>, name: &str, asked: PutProject, is_dry: bool) ->
     plan.changes.splice(..0, secrets);
     plan.notes.append(&mut up.notes);
     plan.remarks = planned.remarks.iter().map(ToString::to_string).collect();
+    let inline = uploads::compare(&source, &loaded.parcel, &up.options, &mut plan);
+    // Nodes of version 0.4 reject a stored request with this option. Its effect is part of `inline` now.
+    up.options.sync_delete = false;
     if !is_dry {
         check_losses(&plan.losses, &up.options)?;
-        up.folders = fill::sent(job, &source, &loaded.parcel, &planned).await?;
+        up.folders = uploads::store(job, &source, &loaded.parcel, inline).await?;
         set_secrets(job, &planned, &mut wishes, false, &mut vec![]).await?;
     }
     up.notes.clone_from(&plan.notes);
@@ -141,6 +149,7 @@ async fn roll_back(
     for (secret, version) in &mut wishes.secrets {
         *version = present_version(job, secret, Some(*version)).await?;
     }
+    options.sync_delete = false;
     // A pull would bring what is newest.
     options.pull = options.pull.or(Some(PullWhen::Missing));
     let mut up = Up { options, ..Up::default() };
@@ -157,9 +166,10 @@ async fn roll_back(
 async fn end(job: &Job<'_>, name: &str, versions: &[Version<'_>], asked: EndProject) -> Result<Accepted> {
     let kept = versions.last().map(|last| unpack::<Wishes>(last.wishes)).transpose()?;
     let loaded = asked.source.or(kept.map(|wishes| wishes.source)).map(|source| load(&source, name)).transpose()?;
+    let directory = loaded.as_ref().map(|loaded| loaded.project.folder.clone()).unwrap_or_default();
     let planned = loaded.and_then(|loaded| plan::plan(&loaded.parcel, &loaded.project).ok());
-    let (down, changes) = Down::of(job, name, planned.as_ref(), asked.volumes).await?;
-    Ok(Accepted::new("down", Order::Down(down), DeploymentPlan { changes, ..DeploymentPlan::default() }))
+    let (down, plan) = Down::of(job, name, planned, &directory, asked.volumes).await?;
+    Ok(Accepted::new("down", Order::Down(down), plan))
 }
 
 /// The services of the tenant's projects, or of one, by project.

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::images::Images;
 use super::steps::{Ending, MARK, Present, SUM, Wanted, change, ending, is_reached, wanted};
 use super::wishes::located;
+use crate::job::if_there;
 use crate::output::{LastOutput, last_lines};
 use crate::{Job, LEVEL};
 
@@ -225,6 +226,24 @@ impl<'a> Work<'a> {
             _ if path.ends_with("/resume") => format!("service {name}: its last update goes on"),
             _ => format!("service {name} is made"),
         });
+        Ok(())
+    }
+
+    /// Starts exited machines of a service again, unless this `up` creates or replaces them.
+    pub async fn rerun(&self, service: &Service, exited: &[&Machine]) -> Result<()> {
+        let is_new = self.has_written("create-service", service);
+        let Some(before) = self.before(service).filter(|_| !exited.is_empty() && !is_new) else { return Ok(()) };
+        let now = self.job.find::<Present>("services", &service.name).await?;
+        if now.is_none_or(|now| now.template != before.template) {
+            return Ok(());
+        }
+        for machine in exited.iter().filter(|machine| !self.job.site.has_written("start-machine", &machine.id)) {
+            if before.machines.iter().any(|it| it.name == machine.name && it.template == before.template && !it.leaving)
+            {
+                let path = format!("{}/start", self.job.one("machines", &machine.name));
+                if_there(self.job.write(Method::POST, &path, &json!({})).await)?;
+            }
+        }
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use fabric::human;
 use fabric::model::{VolumeMount, volume_size};
 use smartnode_api::backend::Result;
 use smartnode_api::direct::Method;
-use smartnode_api::failure::Failure;
+use smartnode_api::failure::{Class, Failure};
 use smartnode_api::types::{CreateVolume, PlannedAction, PlannedChange, UpdateVolume, Volume};
 use smartnode_compose::plan::names::{own_volume, sum};
 use smartnode_compose::plan::{self, Plan, Service, Wanted};
@@ -37,9 +37,8 @@ fn is_own(mount: &str) -> bool {
 }
 
 /// Lets services go on with the volumes that each had for a folder before version 0.4, where these exist. `whole` are the
-/// volumes of the whole project. Returns the volumes of folders that are in several.
-fn keep_former(plan: &mut Plan, whole: &[plan::Volume], there: &Volumes) -> Vec<Vec<String>> {
-    let mut split = vec![];
+/// volumes of the whole project.
+pub fn keep_former(plan: &mut Plan, whole: &[plan::Volume], there: &Volumes) {
     for volume in std::mem::take(&mut plan.volumes) {
         let known = whole.iter().find(|known| known.name == volume.name).unwrap_or(&volume);
         let mut former = known.formerly.clone();
@@ -57,12 +56,8 @@ fn keep_former(plan: &mut Plan, whole: &[plan::Volume], there: &Volumes) -> Vec<
                 used.insert(name.clone());
             }
         }
-        if used.len() > 1 {
-            split.push(used.iter().cloned().collect());
-        }
         plan.volumes.extend(used.into_iter().map(|name| plan::Volume { name, ..volume.clone() }));
     }
-    split
 }
 
 /// Adds the volumes that an image declares. What is inside of another mount of the service is kept there already.
@@ -96,6 +91,11 @@ fn add_declared(service: &mut Service, declared: &[String]) -> Vec<plan::Volume>
 fn mounts_of(present: &Present) -> Vec<&str> {
     let mounts = present.spec["machine"]["volumes"].as_array();
     mounts.into_iter().flatten().filter_map(|mount| mount.as_str()).collect()
+}
+
+/// The names of the volumes that existing services mount.
+pub fn mounted(services: &[Present]) -> BTreeSet<String> {
+    services.iter().flat_map(mounts_of).map(|mount| name_of(mount).to_owned()).collect()
 }
 
 /// Leaves an existing service without volumes of its own that it has not had so far, as long as nothing else changes: its
@@ -139,14 +139,8 @@ pub fn settle(
     before: &[Present],
     level: u32,
 ) -> Result<Settled> {
-    let split = keep_former(plan, whole, there).into_iter().map(|names| {
-        format!(
-            "{} have copies of one folder, since services shared none before version 0.4: to share one, take the services \
-             down, delete the other volumes, and repeat up",
-            names.join(" and ")
-        )
-    });
-    let mut settled = Settled { notes: split.collect(), losses: vec![] };
+    keep_former(plan, whole, there);
+    let mut settled = Settled::default();
     let present = |service: &Service| before.iter().find(|present| present.name == service.name);
     for service in &mut plan.services {
         let declared = match images.get(&service.key).and_then(|image| image.config.as_ref()) {
@@ -245,7 +239,10 @@ pub fn planned(plan: &Plan, there: &Volumes, notes: &mut Vec<String>) -> Result<
                 Some(_) if changed.iter().any(|(_, changed, _)| *changed == name) => PlannedAction::Update,
                 Some(_) => PlannedAction::Keep,
             };
-            changes.push(PlannedChange::new(action, "volume", name));
+            let change = PlannedChange::new(action, "volume", name);
+            if !changes.contains(&change) {
+                changes.push(change);
+            }
         }
     }
     Ok(changes)
@@ -267,6 +264,20 @@ pub async fn shape(job: &Job<'_>, plan: &Plan, there: &mut Volumes) -> Result<()
             ));
         }
         there.insert(name, shaped);
+    }
+    Ok(())
+}
+
+/// Creates the remaining named volumes, so that they can be claimed before a service writes to them.
+pub async fn create_named(job: &Job<'_>, plan: &Plan, there: &Volumes) -> Result<()> {
+    for volume in
+        plan.volumes.iter().filter(|it| !it.sources.is_empty() && !it.external && !there.contains_key(&it.name))
+    {
+        match job.write(Method::POST, &job.all("volumes"), &CreateVolume::named(&volume.name)).await {
+            // Deployers may not create volumes directly. The first machine that mounts the volume creates it.
+            Err(failure) if failure.class == Class::Denied => {}
+            created => created.map_err(|failure| located(&["volumes", &volume.name], "", failure))?,
+        }
     }
     Ok(())
 }
@@ -293,20 +304,20 @@ pub fn own_volumes(there: &Volumes, patterns: &BTreeSet<String>, services: &BTre
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use serde_json::{Value, json};
     use smartnode_compose::Wishes;
 
     use super::*;
 
-    fn plan_of(text: &str) -> Plan {
+    pub fn plan_of(text: &str) -> Plan {
         let disk: BTreeMap<String, String> = [("/shop/compose.yaml".to_owned(), text.to_owned())].into();
         let wishes = Wishes { here: "/shop".into(), ..Wishes::default() };
         let project = smartnode_compose::load(&disk, smartnode_compose::find(&disk, wishes).unwrap()).unwrap();
         plan::plan(&disk, &project).unwrap()
     }
 
-    fn there(names: &[&str]) -> Volumes {
+    pub fn there(names: &[&str]) -> Volumes {
         let volume = |name: &&str| {
             let volume = json!({
                 "tenant": "default", "name": name, "id": "0a", "size_bytes": 1, "ready": true, "copies_wanted": 0,
@@ -323,17 +334,17 @@ mod tests {
         let kept = |names: &[&str]| {
             let mut plan = plan_of(text);
             let whole = plan.volumes.clone();
-            let split = keep_former(&mut plan, &whole, &there(names)).len();
+            keep_former(&mut plan, &whole, &there(names));
             let mounts: Vec<String> =
                 plan.services.iter().flat_map(|service| service.machine.volumes.clone()).collect();
-            (mounts, plan.volumes.len(), split)
+            (mounts, plan.volumes.len())
         };
         let is = |a: &str, b: &str| vec![format!("{a}:/data"), format!("{b}:/srv:ro")];
         let (own_a, own_b) = ("shop-a-from-data", "shop-b-from-data");
-        assert_eq!(kept(&[]), (is("shop-data", "shop-data"), 1, 0));
-        assert_eq!(kept(&["shop-data", own_a]), (is("shop-data", "shop-data"), 1, 0));
-        assert_eq!(kept(&[own_a]), (is(own_a, own_a), 1, 0), "b sees the files of a");
-        assert_eq!(kept(&[own_a, own_b]), (is(own_a, own_b), 2, 1));
+        assert_eq!(kept(&[]), (is("shop-data", "shop-data"), 1));
+        assert_eq!(kept(&["shop-data", own_a]), (is("shop-data", "shop-data"), 1));
+        assert_eq!(kept(&[own_a]), (is(own_a, own_a), 1), "b sees the files of a");
+        assert_eq!(kept(&[own_a, own_b]), (is(own_a, own_b), 2));
     }
 
     #[test]

@@ -10,17 +10,20 @@ use smartnode_api::backend::Result;
 use smartnode_api::direct::Method;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{
-    CreateNetwork, DeploymentPlan, Machine, Network, PlannedAction, PlannedChange, RegistryLogin, Secret, UpOptions,
-    closed_firewall,
+    CreateNetwork, DeploymentPlan, Desired, Machine, MachineState, Network, PlannedAction, PlannedChange,
+    RegistryLogin, Secret, UpOptions, closed_firewall,
 };
 use smartnode_compose::plan::{self, Plan, Until, names};
 
+use super::claims;
 use super::down::end;
-use super::fill::{Filling, PROJECT_LABEL, Sent};
+use super::fill::{Filling, PROJECT_LABEL};
 use super::images::{Images, Sources};
+use super::layout::{Layout, split_notes};
 use super::services::{Coming, Work, tell_troubles};
 use super::steps::{Present, hand_over};
 use super::storage::{self, Settled, Volumes};
+use super::uploads::Sent;
 use super::wishes::{Wishes, load, located, wrong};
 use crate::{Job, LEVEL};
 
@@ -113,8 +116,15 @@ impl Up {
         let machines: Vec<Machine> = job.list("machines", Some(&label(name))).await?;
         let volumes = storage::volumes(job).await?;
         let note = fit(&mut plan, &images, &wishes.secrets, level);
+        let planned = whole.volumes.iter().map(|volume| volume.name.clone()).collect();
+        let claims = claims::load(job, name, &volumes, &planned).await?;
+        let in_use = &storage::mounted(&before);
+        Layout { whole: &whole, directory: &loaded.project.folder, volumes: &volumes, claims: &claims, in_use, level }
+            .apply(&mut plan);
         let mut settled = storage::settle(&mut plan, &whole.volumes, &volumes, &images, &before, level)?;
         settled.notes.extend(note);
+        settled.notes.extend(claims::check(&plan, &volumes, &claims, in_use)?);
+        settled.notes.extend(split_notes(&plan, &machines, level));
         let ports = |machine: &Machine| {
             let service = machine.spec.labels.get(SERVICE_LABEL).cloned().unwrap_or_default();
             machine.spec.publish.iter().map(|port| (service.clone(), port.host_port)).collect::<Vec<_>>()
@@ -155,7 +165,11 @@ impl Up {
         };
         let mut work = Work::new(*job, &images, &before, &freed);
         for service in &plan.services {
-            changes.push(work.check(service, &coming).await?);
+            let change = work.check(service, &coming).await?;
+            if change.action == PlannedAction::Keep && !self.reruns(&plan, service, &machines).is_empty() {
+                notes.push(format!("service {} has exited and runs again after the sync", service.name));
+            }
+            changes.push(change);
             notes.extend(work.by_hand(service).await);
         }
         for Present { name, .. } in &orphans {
@@ -166,7 +180,19 @@ impl Up {
         }
         let folders =
             Filling { job: *job, plan: &plan, images: &images, there: &volumes, machines: &machines }.planned();
-        Ok(DeploymentPlan { changes, folders, losses, notes, ..DeploymentPlan::default() })
+        let mounts = plan.services.into_iter().map(|service| (service.name, service.machine.volumes)).collect();
+        Ok(DeploymentPlan { changes, folders, mounts, losses, notes, ..DeploymentPlan::default() })
+    }
+
+    /// The exited machines of a service that a sync starts again, such as a database migration. This does not depend on
+    /// which files changed, so repeating an interrupted `up --sync` still runs them.
+    fn reruns<'a>(&self, plan: &Plan, service: &plan::Service, machines: &'a [Machine]) -> Vec<&'a Machine> {
+        let is_folder = |mount: &String| {
+            plan.volumes.iter().any(|it| it.filled_from.is_some() && it.name == storage::name_of(mount))
+        };
+        let is_synced = self.options.sync && service.machine.volumes.iter().any(is_folder);
+        let own = machines.iter().filter(|it| is_synced && it.spec.labels.get(SERVICE_LABEL) == Some(&service.name));
+        own.filter(|it| it.status.state == MachineState::Exited && it.desired != Desired::Deleted).collect()
     }
 
     /// Does what is left of the order.
@@ -194,6 +220,8 @@ impl Up {
             end(job, &orphans).await?;
         }
         storage::shape(job, &plan, &mut volumes).await?;
+        storage::create_named(job, &plan, &volumes).await?;
+        claims::record(job, &plan).await?;
         let filling = Filling { job: *job, plan: &plan, images: &images, there: &volumes, machines: &machines };
         filling.all(&self.folders, self.options.sync).await?;
         for service in &plan.services {
@@ -203,11 +231,18 @@ impl Up {
                 }
             }
             work.apply(service).await?;
+            work.rerun(service, &self.reruns(&plan, service, &machines)).await?;
         }
         for service in &plan.services {
             work.watch(service, if self.options.wait { Until::Healthy } else { Until::Started }, true).await?;
         }
-        tell_troubles(job, job.list("machines", Some(&label(name))).await?).await;
+        let machines: Vec<Machine> = job.list("machines", Some(&label(name))).await?;
+        // Machines may have created volumes since the first call.
+        claims::record(job, &plan).await?;
+        if self.options.services.is_empty() && self.options.left_out.is_empty() {
+            claims::release_unused(job, &plan, &machines).await?;
+        }
+        tell_troubles(job, machines).await;
         Ok(())
     }
 }

@@ -1,0 +1,191 @@
+//! Keeps different compose volumes from sharing one volume of the cluster.
+//!
+//! Cluster names have fewer characters than Docker's, so `shop_db_data` and `shop-db_data` both become `shop-db-data`. Each
+//! project therefore records a claim with the original name or folder, called the source.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+use smartnode_api::backend::Result;
+use smartnode_api::failure::Failure;
+use smartnode_api::types::{Desired, Machine, Project};
+use smartnode_compose::plan::names::plain;
+use smartnode_compose::plan::{self, Plan};
+
+use super::fill::PROJECT_LABEL;
+use super::storage::{Volumes, name_of};
+use super::wishes::located;
+use crate::{Claims, Job, ORIGIN_LEVEL};
+
+/// The source of a folder whose path was not recorded.
+const UNKNOWN_FOLDER: &str = "./";
+
+/// Whether a source is a folder and not a volume name.
+pub fn is_folder(source: &str) -> bool {
+    source.starts_with(['.', '/'])
+}
+
+/// The claims by volume. For the volumes in `names`, this includes other projects that were deployed before claims existed.
+pub async fn load(
+    job: &Job<'_>,
+    project: &str,
+    volumes: &Volumes,
+    names: &BTreeSet<String>,
+) -> Result<BTreeMap<String, Claims>> {
+    let mut all = job.site.claims();
+    for volume in names.iter().filter_map(|name| volumes.get(name)) {
+        let claims = all.entry(volume.name.clone()).or_default();
+        for other in job.site.labels_of_users(&volume.name, PROJECT_LABEL) {
+            if other == project || claims.contains_key(&other) {
+                continue;
+            }
+            let compose = match job.find::<Project>("projects", &other).await {
+                // A label that was set by hand need not be a valid project name.
+                Err(failure) if failure.refusal.code == fabric::codes::INVALID => None,
+                found => found?.and_then(|found| found.compose),
+            };
+            claims.extend(
+                compose.and_then(|compose| source_in(&compose, &volume.name)).map(|source| (other, [source].into())),
+            );
+        }
+    }
+    Ok(all)
+}
+
+/// The source of a mounted volume in a resolved compose file; none if the volume is external.
+fn source_in(compose: &Value, volume: &str) -> Option<String> {
+    let mut declared = compose["volumes"].as_object().into_iter().flat_map(|all| all.values());
+    match declared.find(|it| it["name"].as_str().is_some_and(|name| plain(name) == volume)) {
+        Some(found) => found["name"].as_str().filter(|_| found["external"] != true).map(str::to_owned),
+        None => Some(UNKNOWN_FOLDER.to_owned()),
+    }
+}
+
+fn describe(project: &str, source: &str) -> String {
+    match source {
+        UNKNOWN_FOLDER => format!("a folder of project {project}"),
+        _ => format!("{source:?} of project {project}"),
+    }
+}
+
+/// Describes two different sources that map to this volume, if there are any.
+fn collision(project: &str, volume: &plan::Volume, claims: &Claims) -> Option<String> {
+    let source = volume.sources.first()?;
+    let collides = |&(owner, other): &(&str, &String)| match owner == project {
+        // A project may switch to and from the cluster's name for its own volume, which `export` writes.
+        true => other != source && ![source, other].contains(&&volume.name) && !claims[owner].contains(source),
+        false => (other != source || is_folder(source)) && !(volume.external && *source == volume.name),
+    };
+    let mut claimed = claims.iter().flat_map(|(owner, all)| all.iter().map(move |other| (owner.as_str(), other)));
+    let (owner, other) = volume.sources.iter().nth(1).map(|twin| (project, twin)).or_else(|| claimed.find(collides))?;
+    Some(format!("{} and {} both map to volume {}", describe(project, source), describe(owner, other), volume.name))
+}
+
+/// Refuses new collisions, and returns a note for each one that was deployed earlier. `mounted` are the volumes that the
+/// project's services mount now.
+pub fn check(
+    plan: &Plan,
+    volumes: &Volumes,
+    all: &BTreeMap<String, Claims>,
+    mounted: &BTreeSet<String>,
+) -> Result<Vec<String>> {
+    let (mut notes, unclaimed) = (vec![], Claims::new());
+    for volume in &plan.volumes {
+        let (name, claims) = (&volume.name, all.get(&volume.name).unwrap_or(&unclaimed));
+        let Some(collision) = collision(&plan.project, volume, claims) else { continue };
+        let is_deployed = match claims.get(&plan.project) {
+            Some(own) => own.is_superset(&volume.sources),
+            None => mounted.contains(name) || (claims.is_empty() && volumes.contains_key(name)),
+        };
+        let separate = format!(
+            "run `smartnode volume clone {name} NEW` while its services are down, and mount a volume with `name: NEW`"
+        );
+        if is_deployed {
+            notes.push(format!("{collision} and share its data. To separate them, {separate} in place of one of them"));
+            continue;
+        }
+        let mut hint = "rename the volume or folder".to_owned();
+        if volumes.contains_key(name) {
+            hint += &format!(
+                ". To share the data, use `external: true` and `name: {name}`. To start from a copy, {separate}"
+            );
+        }
+        return Err(located(&["volumes", name], "", Failure::new("conflict", collision).hint(hint)));
+    }
+    Ok(notes)
+}
+
+/// Records the project's claims on those of its volumes that exist.
+pub async fn record(job: &Job<'_>, plan: &Plan) -> Result<()> {
+    let all = job.site.claims();
+    for volume in plan.volumes.iter().filter(|volume| !volume.sources.is_empty() && job.site.level() >= ORIGIN_LEVEL) {
+        let Some(claims) = all.get(&volume.name) else { continue };
+        if !volume.external && claims.get(&plan.project) != Some(&volume.sources) {
+            job.site.claim(&volume.name, &plan.project, &volume.sources).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Releases shared volumes that the project has stopped using. A sole claim stays, since it protects the project's data.
+pub async fn release_unused(job: &Job<'_>, plan: &Plan, machines: &[Machine]) -> Result<()> {
+    for (name, claims) in job.site.claims() {
+        let mut mounts = machines.iter().filter(|it| it.desired != Desired::Deleted).flat_map(|it| &it.spec.volumes);
+        let is_used = match plan.volumes.iter().find(|volume| volume.name == name) {
+            Some(volume) => !volume.external,
+            None => mounts.any(|mount| name_of(mount) == name),
+        };
+        if !is_used && claims.len() > 1 && claims.contains_key(&plan.project) {
+            job.site.claim(&name, &plan.project, &BTreeSet::new()).await?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::storage::tests::{plan_of, there};
+    use super::*;
+
+    const NAME: &str = "shop-db-data";
+
+    /// The number of notes; none if the plan is refused.
+    fn notes(declared: &str, claims: &[(&str, &str)], is_mounted: bool) -> Option<usize> {
+        let plan = plan_of(&format!(
+            "services: {{a: {{image: x, volumes: ['db_data:/d']}}}}\nvolumes: {{db_data: {declared}}}"
+        ));
+        let claims =
+            claims.iter().map(|(owner, source)| ((*owner).to_owned(), [(*source).to_owned()].into())).collect();
+        let mounted = is_mounted.then(|| NAME.to_owned()).into_iter().collect();
+        check(&plan, &there(&[NAME]), &[(NAME.to_owned(), claims)].into(), &mounted).ok().map(|notes| notes.len())
+    }
+
+    #[test]
+    fn a_new_collision_is_refused_and_a_deployed_one_is_explained() {
+        let (own, other) = (("shop", "shop_db_data"), ("shop-db", "shop-db_data"));
+        assert_eq!(notes("{}", &[other], false), None);
+        assert_eq!(notes("{}", &[("shop", "./db/data")], true), None);
+        assert_eq!(notes("{}", &[other], true), Some(1));
+        assert_eq!(notes("{}", &[own, other], false), Some(1));
+        assert_eq!(notes("{}", &[], false), Some(0));
+    }
+
+    #[test]
+    fn volumes_can_be_shared_on_purpose() {
+        let other = ("shop-db", "shop-db_data");
+        assert_eq!(notes("{name: shop-db_data}", &[other], false), Some(0));
+        assert_eq!(notes("{name: shop-db-data, external: true}", &[other], false), Some(0));
+        assert_eq!(notes("{name: shop-db-data}", &[("shop", "./db/data")], true), Some(0));
+        assert_eq!(source_in(&json!({ "volumes": { "a": { "name": NAME, "external": true } } }), NAME), None);
+    }
+
+    #[test]
+    fn two_keys_of_one_file_do_not_share_a_new_volume() {
+        let plan = plan_of("services: {a: {image: x, volumes: ['a_b:/1', 'a-b:/2']}}\nvolumes: {a_b: , a-b: }");
+        let checked = |names: &[&str]| check(&plan, &there(names), &BTreeMap::new(), &BTreeSet::new());
+        assert!(checked(&[]).is_err());
+        assert!(checked(&["shop-a-b"]).unwrap()[0].contains("volume clone shop-a-b NEW"));
+    }
+}

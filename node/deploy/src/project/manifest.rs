@@ -1,0 +1,154 @@
+//! Manifests: the files of a folder that were copied into its volume. Pure.
+//!
+//! Files are compared by content, so a fresh checkout on another host counts as unchanged. They are compared with the last
+//! copy and not with the volume, so a sync keeps application writes to files that did not change locally.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+
+use fabric::human::count;
+use fabric::ids::Digest;
+
+use crate::pack;
+
+/// Fingerprints by relative path.
+pub type Manifest = BTreeMap<String, String>;
+
+/// The ledger's limit for a compressed manifest.
+const PACKED_BYTES_MAX: usize = 1536 << 10;
+/// Content is hashed in blocks of this size.
+const BLOCK_BYTES: u64 = 1 << 20;
+/// Maximum number of files that a message lists.
+const LISTED_MAX: usize = 10;
+/// Suffix of the fingerprint of an executable file.
+pub(super) const EXECUTABLE: &str = "x";
+
+/// Identifies the content of a file. Stored manifests depend on this format.
+///
+/// # Errors
+/// When the content cannot be read.
+pub fn fingerprint(mut content: impl Read, is_executable: bool) -> io::Result<String> {
+    let mut block = vec![0; 32];
+    while content.by_ref().take(BLOCK_BYTES).read_to_end(&mut block)? > 0 {
+        let digest = Digest::of(&block);
+        block.clear();
+        block.extend(digest.0);
+    }
+    let hash: String = block[..6].iter().map(|byte| format!("{byte:02x}")).collect();
+    Ok(hash + if is_executable { EXECUTABLE } else { "" })
+}
+
+/// The part of a manifest below a directory, with paths relative to that directory.
+pub(super) fn below(manifest: Manifest, subpath: &str) -> Manifest {
+    let prefix = prefix(subpath);
+    manifest.into_iter().filter_map(|(path, hash)| Some((path.strip_prefix(&prefix)?.to_owned(), hash))).collect()
+}
+
+/// The prefix of the paths below a directory.
+pub(super) fn prefix(subpath: &str) -> String {
+    if subpath.is_empty() { String::new() } else { format!("{subpath}/") }
+}
+
+/// Compresses a manifest, and drops entries until it fits into the ledger. Dropped files always count as changed.
+pub(super) fn pack_within_limit(manifest: &mut Manifest) -> Vec<u8> {
+    loop {
+        let packed = pack(manifest);
+        if packed.len() <= PACKED_BYTES_MAX {
+            return packed;
+        }
+        let fitting = manifest.len() * PACKED_BYTES_MAX / packed.len() * 19 / 20;
+        *manifest = std::mem::take(manifest).into_iter().take(fitting).collect();
+    }
+}
+
+/// The difference between a folder and its last copy.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Changes {
+    /// New and changed files.
+    pub changed: Manifest,
+    /// Deleted files.
+    pub removed: Vec<String>,
+    /// No record of the last copy exists, so all files count as changed.
+    pub is_untracked: bool,
+}
+
+impl Changes {
+    /// Compares a folder with the last copy in each of its volumes. Only projects from version 0.3 have more than one.
+    pub fn between<'a>(copies: impl IntoIterator<Item = Option<&'a Manifest>>, current: &Manifest) -> Self {
+        let mut changes = Changes::default();
+        for copied in copies {
+            changes.is_untracked |= copied.is_none();
+            let changed = current.iter().filter(|(path, hash)| copied.and_then(|it| it.get(*path)) != Some(*hash));
+            changes.changed.extend(changed.map(|(path, hash)| (path.clone(), hash.clone())));
+            let known = copied.into_iter().flat_map(Manifest::keys);
+            changes.removed.extend(known.filter(|path| !current.contains_key(*path)).cloned());
+        }
+        changes.removed.sort();
+        changes.removed.dedup();
+        changes
+    }
+
+    /// Lists the changes for the user, and states whether this `up` applies them.
+    pub fn describe(&self, folder: &str, copies: bool, deletes: bool) -> Vec<String> {
+        let mut notes = vec![];
+        if !self.changed.is_empty() {
+            let files = listed(self.changed.keys());
+            notes.push(match (copies, self.is_untracked) {
+                (true, _) => format!("{folder}: {files} to copy"),
+                (false, false) => format!("{folder}: {files} changed but not copied; up --sync copies the changes"),
+                (false, true) => format!(
+                    "{folder}: {files} not copied and possibly changed, since the last copy was not recorded; up --sync \
+                     overwrites these files in the volume"
+                ),
+            });
+        }
+        if !self.removed.is_empty() {
+            let files = listed(self.removed.iter());
+            notes.push(match deletes {
+                true => format!("{folder}: {files} to delete from the volume"),
+                false => format!(
+                    "{folder}: {files} deleted locally but not in the volume; up --sync=delete applies deletions"
+                ),
+            });
+        }
+        notes
+    }
+}
+
+fn listed<'a>(paths: impl ExactSizeIterator<Item = &'a String>) -> String {
+    let total = paths.len();
+    let names: Vec<String> = paths.take(LISTED_MAX).map(|path| path.replace(char::is_control, "?")).collect();
+    let more = if total > LISTED_MAX { format!(" and {} more", total - LISTED_MAX) } else { String::new() };
+    format!("{} ({}{more})", count(total, "file"), names.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn manifest(files: &[(&str, &str)]) -> Manifest {
+        files.iter().map(|(path, text)| ((*path).to_owned(), fingerprint(text.as_bytes(), false).unwrap())).collect()
+    }
+
+    #[test]
+    fn changes_are_listed_by_name() {
+        let copied = manifest(&[("same", "1"), ("a/edited", "1"), ("gone", "1")]);
+        let current = manifest(&[("same", "1"), ("a/edited", "2"), ("new", "")]);
+        let notes = Changes::between([Some(&copied)], &current).describe("html", false, false);
+        assert!(notes[0].contains("2 files (a/edited, new) changed") && notes[1].contains("(gone)"), "{notes:?}");
+        assert_eq!(Changes::between([Some(&current)], &current), Changes::default());
+        assert!(Changes::between([None], &current).describe("html", false, false)[0].contains("not recorded"));
+        assert_eq!(below(copied, "a"), manifest(&[("edited", "1")]));
+    }
+
+    #[test]
+    fn a_fingerprint_covers_every_block() {
+        let of = |at: usize| {
+            let mut content = vec![0; BLOCK_BYTES as usize + 2];
+            content[at] = 1;
+            fingerprint(&content[..], false).unwrap()
+        };
+        assert_ne!(of(0), of(1));
+        assert_ne!(of(BLOCK_BYTES as usize), of(BLOCK_BYTES as usize + 1));
+    }
+}

@@ -1,0 +1,220 @@
+//! Compose mounts: nested folders, single files, syncing, and volume names that collide.
+#![expect(clippy::disallowed_methods, reason = "writes the files of projects")]
+
+use std::fs;
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+use smartnode_tests::machines::{IDLE, IMAGE};
+use smartnode_tests::{Cluster, Reply, http, outside, poll, smartnode};
+
+fn start(cluster: &mut Cluster) {
+    cluster.form();
+    let programs = ["/bin/sh", "/bin/sleep", "/bin/cat", "/bin/rm", "/bin/ln"];
+    cluster.cli(0, &[&["image", "from-host", IMAGE][..], &programs].concat()).ok();
+}
+
+fn single_node(tag: &str) -> Cluster {
+    let mut cluster = Cluster::hosts(1, tag);
+    start(&mut cluster);
+    cluster
+}
+
+fn service(volumes: &[&str]) -> Value {
+    json!({ "image": IMAGE, "command": ["/bin/sh", "-c", IDLE], "volumes": volumes, "network_mode": "none" })
+}
+
+fn write(cluster: &Cluster, path: &str, content: impl ToString) {
+    let path = cluster.path(path);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, content.to_string()).unwrap();
+}
+
+/// Runs the CLI in a project's directory without local state, like a fresh CI runner.
+fn run(cluster: &Cluster, project: &str, arguments: &[&str]) -> Reply {
+    let (mut command, state) = (cluster.client(0, arguments), cluster.path("state"));
+    let _ = fs::remove_dir_all(&state);
+    command.current_dir(cluster.path(project)).env("XDG_STATE_HOME", state).stdin(Stdio::null());
+    Reply::of(&command.output().unwrap())
+}
+
+/// Runs a script in the machine of a service, and returns its output.
+fn shell(cluster: &Cluster, service: &str, script: &str) -> String {
+    let running = || {
+        let service = cluster.get(0, &format!("/v1/tenants/default/services/{service}"))?;
+        let is_current = |machine: &&Value| machine["state"] == "running" && machine["leaving"] != true;
+        service["machines"].as_array()?.iter().find(is_current)?["name"].as_str().map(str::to_owned)
+    };
+    cluster.exec(0, &poll::until("the service runs", running).0, &["/bin/sh", "-c", script]).ok().stdout
+}
+
+fn write_nested_project(cluster: &Cluster) {
+    let services = json!({ "a": service(&["./data:/data"]), "b": service(&["./data/uploads:/uploads"]) });
+    write(cluster, "site/compose.yaml", json!({ "services": services }));
+    write(cluster, "site/data/seed", "seed\n");
+}
+
+fn write_volume_project(cluster: &Cluster, project: &str, key: &str, declaration: &Value) {
+    let services = json!({ "a": service(&[&format!("{key}:/data")]) });
+    write(
+        cluster,
+        &format!("{project}/compose.yaml"),
+        json!({ "services": services, "volumes": { key: declaration } }),
+    );
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn nested_folders_share_data_and_links_stay_inside_the_volume() {
+    let cluster = &single_node("nested");
+    let reader = service(&["./data/uploads:/uploads:ro", "./state.json:/state.json"]);
+    write(cluster, "site/compose.yaml", json!({ "services": { "a": service(&["./data:/data"]), "b": reader } }));
+    write(cluster, "site/data/seed", "seed\n");
+    write(cluster, "site/state.json", "old");
+    let plan = run(cluster, "site", &["up", "--dry-run"]).ok().stdout;
+    let up = run(cluster, "site", &["up"]).ok();
+    shell(cluster, "site-a", "echo new > /data/uploads/f");
+    assert_eq!(shell(cluster, "site-b", "(: > /uploads/f); cat /uploads/f"), "new\n");
+    up.expect(0, &["writes to ./state.json are lost"]);
+    assert!(plan.contains("site-data") && !plan.contains("site-data-uploads"), "{plan}");
+
+    write(cluster, "outside/file", "");
+    shell(cluster, "site-a", &format!("ln -s {} /data/link", cluster.path("outside").display()));
+    for (name, mount) in [("reader", "site-data:/x:ro:subpath=link"), ("writer", "site-data:/x:subpath=link/new")] {
+        cluster.cli(0, &["machine", "create", name, "--image", IMAGE, "--volume", mount, "--", "/bin/sleep", "99"]);
+        cluster.wait_machine(0, name, "fails to start", |it| it.to_string().contains("symbolic links are not allowed"));
+        cluster.cli(0, &["machine", "delete", name, "--yes", "--wait"]).ok();
+    }
+    assert!(!cluster.path("outside/new").exists());
+
+    // The inner folder keeps its data when the outer one is no longer mounted.
+    write(cluster, "site/compose.yaml", json!({ "services": { "b": reader } }));
+    write(cluster, "site/data/uploads/g", "synced\n");
+    run(cluster, "site", &["up", "--remove-orphans", "--sync"]).ok();
+    assert_eq!(shell(cluster, "site-b", "cat /uploads/*"), "new\nsynced\n");
+}
+
+/// Deploys as the console does, and returns the notes of the operation.
+fn deploy_inline(cluster: &Cluster, source: &Value, options: &Value) -> String {
+    let (socket, body) = (cluster.lab.host(0).admin_socket(), json!({ "source": source, "options": options }));
+    let path = "/v1/tenants/default/projects/site";
+    let accepted = http::ask(&socket, "PUT", path, &["Content-Type: application/json"], &body.to_string());
+    assert_eq!(accepted.status, 202, "{}", accepted.body);
+    let path = format!("/v1/operations/{}", accepted.json()["id"].as_str().unwrap());
+    let (operation, _) =
+        poll::until("the operation ends", || cluster.get(0, &path).filter(|it| it["state"] != "running"));
+    assert_eq!(operation["state"], "done", "{operation}");
+    operation["notes"].to_string()
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn every_client_names_changed_files_and_only_a_sync_copies_them() {
+    let cluster = &single_node("sync");
+    let compose = json!({ "services": { "web": service(&["./html:/www"]) } });
+    write(cluster, "site/compose.yaml", &compose);
+    ["db", "index", "old"].iter().for_each(|name| write(cluster, &format!("site/html/{name}"), "1"));
+    run(cluster, "site", &["up"]).ok();
+    shell(cluster, "site-web", "echo written > /www/db");
+    let content = || shell(cluster, "site-web", "cat /www/*");
+
+    run(cluster, "site", &["down"]).ok();
+    write(cluster, "site/html/db", "1");
+    write(cluster, "site/html/index", "2");
+    for arguments in [&["up"][..], &["up", "--dry-run"], &["up"]] {
+        run(cluster, "site", arguments).expect(0, &["1 file (index) changed but not copied"]);
+    }
+    assert_eq!(content(), "written\n11");
+    run(cluster, "site", &["up", "--sync"]).ok();
+    assert_eq!(content(), "written\n21");
+
+    let source =
+        json!({ "compose": compose, "files": { "html/db": { "content": "1" }, "html/index": { "content": "3" } } });
+    let notes = deploy_inline(cluster, &source, &json!({}));
+    assert!(notes.contains("1 file (index) changed") && notes.contains("(old) deleted"), "{notes}");
+    assert_eq!(content(), "written\n21");
+    deploy_inline(cluster, &source, &json!({ "sync": true, "sync_delete": true }));
+    assert_eq!(content(), "written\n3");
+    assert!(!deploy_inline(cluster, &source, &json!({})).contains("--sync"));
+
+    let browser = cluster.console(0);
+    browser.go("projects");
+    browser.drop_file(&cluster.path("site"));
+    browser.sees("2 files (index, old) changed but not copied");
+    browser.ask("document.getElementById('field-sync').click()");
+    browser.sees("Update volume site-html");
+    browser.press("Make ");
+    browser.sees("Done.");
+    assert_eq!(content(), "written\n21");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_sync_runs_a_completed_service_again() {
+    let cluster = &single_node("rerun");
+    let (mut job, mut web) = (service(&["./src:/src"]), service(&["./src:/src"]));
+    job["command"][2] = json!("cat /src/schema >> /src/applied");
+    web["depends_on"] = json!({ "job": { "condition": "service_completed_successfully" } });
+    write(cluster, "site/compose.yaml", json!({ "services": { "job": job, "web": web } }));
+    for (schema, arguments, applied) in [("1", &["up"][..], "1"), ("2", &["up"], "1"), ("2", &["up", "--sync"], "12")] {
+        write(cluster, "site/src/schema", schema);
+        run(cluster, "site", arguments).ok();
+        assert_eq!(shell(cluster, "site-web", "cat /src/applied"), applied);
+    }
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_project_neither_uses_nor_deletes_the_volume_of_another() {
+    let cluster = &single_node("collide");
+    write_volume_project(cluster, "shop", "db_data", &json!({}));
+    write_volume_project(cluster, "shop-db", "data", &json!({}));
+    run(cluster, "shop", &["up"]).ok();
+    run(cluster, "shop", &["down"]).ok();
+    run(cluster, "shop-db", &["up"]).expect(5, &["both map to volume shop-db-data"]);
+    run(cluster, "shop-db", &["down", "--volumes", "--yes"]).expect(0, &["holds data of project shop"]);
+    run(cluster, "shop", &["down", "--volumes", "--yes"]).expect(0, &["volume shop-db-data is deleted"]);
+    run(cluster, "shop-db", &["up", "--dry-run"]).ok();
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn projects_of_release_0_4_can_merge_and_separate_their_volumes() {
+    let mut cluster = Cluster::hosts(1, "split");
+    let old = cluster.path("smartnode-0.4");
+    outside::unpack_release("0673b402", &old);
+    cluster.lab.host_mut(0).program = old;
+    start(&mut cluster);
+    write_nested_project(&cluster);
+    write_volume_project(&cluster, "shop", "db_data", &json!({}));
+    write_volume_project(&cluster, "shop-db", "data", &json!({}));
+    for project in ["site", "shop", "shop-db"] {
+        run(&cluster, project, &["up"]).ok();
+    }
+    shell(&cluster, "site-b", "echo upload > /uploads/f");
+    shell(&cluster, "shop-a", "echo row > /data/f");
+    cluster.stop(0);
+    cluster.lab.host_mut(0).program = smartnode();
+    cluster.start(0);
+    cluster.wait_ready(0);
+    let cluster = &cluster;
+    poll::until("the feature level rises", || cluster.get(0, "/v1/status").filter(|it| it["feature_level"] != 4));
+
+    let up = run(cluster, "site", &["up"]);
+    up.expect(0, &["site-b is as planned", "is split across volumes site-data and site-data-uploads"]);
+    for command in up.stderr.split('`').filter_map(|part| part.strip_prefix("smartnode ")) {
+        run(cluster, "site", &command.split(' ').chain(["--yes"]).collect::<Vec<_>>()).ok();
+    }
+    shell(cluster, "site-a", "cat /data/seed >> /data/uploads/f");
+    assert_eq!(shell(cluster, "site-b", "cat /uploads/f"), "upload\nseed\n");
+
+    run(cluster, "shop-db", &["up"]).expect(0, &["as planned", "smartnode volume clone shop-db-data NEW"]);
+    run(cluster, "shop", &["down"]).ok();
+    run(cluster, "shop-db", &["down", "--volumes", "--yes"]).expect(0, &["holds data of project shop"]);
+    cluster.cli(0, &["volume", "clone", "shop-db-data", "own"]).ok();
+    write_volume_project(cluster, "shop-db", "data", &json!({ "name": "own" }));
+    for project in ["shop-db", "shop"] {
+        assert!(!run(cluster, project, &["up"]).ok().stderr.contains("both map"));
+        assert_eq!(shell(cluster, &format!("{project}-a"), "cat /data/f; rm /data/f"), "row\n");
+    }
+}
