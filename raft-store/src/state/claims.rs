@@ -310,6 +310,7 @@ impl State {
 
     /// Removes a machine and everything that it used.
     pub(super) fn delete_machine(&mut self, id: MachineId) {
+        self.record_peers(id);
         if let Some(machine) = self.take_out(id) {
             self.note_placements(machine.placement, None);
             self.leave_service(id);

@@ -16,6 +16,7 @@ pub(super) mod impact;
 mod last;
 mod lost;
 mod outside;
+mod peers;
 mod restore;
 
 use std::collections::BTreeSet;
@@ -200,7 +201,14 @@ impl State {
         match made.and_then(|other| self.volumes.get(other)) {
             Some(other) => {
                 let words = format!("{} is being made from volume {}", other.name, volume.name);
-                Err(refused(codes::IN_USE, &volume.name, words).hint("try again when that is done"))
+                let is_damaged = |volume: &VolumeRecord| volume.damage().is_some();
+                let is_stuck = is_damaged(volume) || self.volumes_beside(volume).into_iter().any(is_damaged);
+                // A restore also reads from another volume, but its target must not be deleted.
+                let hint = match is_stuck && other.home.is_some_and(|home| home.epoch == 1) {
+                    true => format!("damaged data cannot be copied; to cancel: smartnode volume delete {}", other.name),
+                    false => "try again when that is done".to_owned(),
+                };
+                Err(refused(codes::IN_USE, &volume.name, words).hint(hint))
             }
             None => Ok(()),
         }

@@ -41,6 +41,18 @@ pub struct VolumeOptions {
     /// Where the content is, if no node keeps it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outside: Option<Outside>,
+    /// All snapshots that were taken at the same instant as this one, including itself.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub snapshot_group: Vec<crate::ids::VolumeId>,
+    /// The other volumes to which a deleted machine wrote together with this one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub written_with: Vec<crate::ids::VolumeId>,
+    /// The backup schedule covers all volumes of the placement group.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub backup_group: bool,
+    /// The last damage report, which may belong to an earlier epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub damage: Option<super::damage::VolumeDamage>,
     /// Fields of later versions of the program.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
@@ -148,7 +160,7 @@ mod tests {
             MountedFrom::Folder("/srv/50%3A of: it".into()),
             MountedFrom::Nfs("[fd00::1]:/media".into()),
         ] {
-            let mount = VolumeMount { source: from.to_string(), path: "/srv".into(), read_only: true };
+            let mount = VolumeMount { source: from.to_string(), ..VolumeMount::parse("data:/srv:ro").unwrap() };
             let again = VolumeMount::parse(&mount.to_string()).unwrap();
             assert_eq!((MountedFrom::parse(&again.source), again.volume()), (Some(from), None));
         }

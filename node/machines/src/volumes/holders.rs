@@ -140,7 +140,8 @@ pub fn together(state: &State, volume: &VolumeRecord) -> Vec<VolumeRecord> {
     let mut found = vec![volume];
     let mut at = 0;
     while let Some(next) = found.get(at).copied().filter(|_| found.len() < TOGETHER_MAX) {
-        for (_, other) in state.users_of(next).into_iter().flat_map(|user| state.mounts_of(user)) {
+        let mounts = state.users_of(next).into_iter().flat_map(|user| state.mounts_of(user));
+        for other in mounts.map(|(_, other)| other).chain(state.former_peers(next)) {
             if other.options.outside.is_none() && !found.iter().any(|known| known.id == other.id) {
                 found.push(other);
             }

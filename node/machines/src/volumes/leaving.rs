@@ -91,6 +91,7 @@ struct Ties {
     /// Homes of the other volumes of a machine that uses it: all are to be on one node.
     together: BTreeSet<NodeId>,
     /// The home of the volume that it is a snapshot of: there, that volume can be restored from it.
+    /// Otherwise the primary of a volume that a deleted machine used with it.
     near: Option<NodeId>,
 }
 
@@ -99,6 +100,7 @@ fn ties(state: &State, volume: &VolumeRecord, from: NodeId) -> Ties {
     let others = state.users_of(volume).into_iter().flat_map(|user| state.mounts_of(user));
     let together = others.filter(|(_, other)| other.id != volume.id).filter_map(|(_, other)| home(other)).collect();
     let near = volume.snapshot_of.and_then(|id| home(state.volumes.get(&id)?));
+    let near = near.or_else(|| state.former_peers(volume).into_iter().find_map(home));
     Ties { together, near }
 }
 

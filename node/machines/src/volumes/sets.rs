@@ -36,7 +36,7 @@ pub fn of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a VolumeRecor
 /// The members of a volume's set whose primary is `node`; empty if the volume is not among them. A group with more than
 /// [`SET_VOLUMES_MAX`] volumes has several sets.
 pub(super) fn on_node(state: &State, id: VolumeId, node: NodeId) -> Vec<&VolumeRecord> {
-    let mut members = state.volumes.get(&id).map(|volume| of(state, volume)).unwrap_or_default();
+    let mut members = state.with_former_peers(id, |volume| of(state, volume));
     members.retain(|member| !member.deleted && member.home.is_some_and(|home| home.node == node));
     let set = members.chunks(SET_VOLUMES_MAX).find(|set| set.iter().any(|member| member.id == id));
     set.unwrap_or_default().to_vec()

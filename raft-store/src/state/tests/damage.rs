@@ -105,3 +105,21 @@ fn loss_affects_one_volume_below_level_5() {
     lose(&mut world, 2, true);
     assert_eq!(primaries(&world).map(|(.., lost)| lost), [true, false]);
 }
+
+#[test]
+fn volumes_of_a_deleted_machine_are_repaired_together() {
+    let mut world = database(5, &["data", "wal"]);
+    for named in ["data", "wal"] {
+        let (tenant, name, copies) = (name("default"), name(named), Some(1));
+        let change =
+            VolumeCommand::Change { tenant, name, size_bytes: None, copies, every_ms: None, expected_revision: None };
+        world.ok(Command::Volume(Box::new(change)));
+    }
+    let (machine, epoch) = (machine_id(1), world.machine(1).epoch);
+    world.ok(Command::SetDesired { machine, desired: Desired::Deleted, over: None, expected_revision: None });
+    world.ok_from(2, Command::Forget { machine, epoch });
+    assert!(world.state.users_of(volume(&world, "data")).is_empty());
+    damage(&mut world, true);
+    world.ok(repair(false, 3));
+    assert_eq!(primaries(&world), [(node_id(3), Beginning::Epoch(1), false); 2]);
+}

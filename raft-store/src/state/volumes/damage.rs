@@ -3,7 +3,7 @@
 //! Resuming from a copy discards recent writes, so content that can still be mounted is only abandoned on request. The
 //! other volumes of the placement group are abandoned with it, which keeps the group at one instant.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{Name, VOLUME_DAMAGE_LEVEL, VolumeDamage, VolumeHome, VolumeRecord, VolumeRepair};
@@ -36,10 +36,11 @@ impl State {
     /// The other volumes of the placement group that have the same primary.
     pub fn volumes_beside<'a>(&'a self, volume: &VolumeRecord) -> Vec<&'a VolumeRecord> {
         let primary = |volume: &VolumeRecord| volume.home.map(|home| home.node);
-        let group = self.users_of(volume).first().map(|user| self.group(user)).unwrap_or_default();
-        let mounts = group.into_iter().flat_map(|machine| self.mounts_of(machine));
-        let by_id: BTreeMap<VolumeId, &VolumeRecord> = mounts.map(|(_, other)| (other.id, other)).collect();
-        by_id.into_values().filter(|other| other.id != volume.id && primary(other) == primary(volume)).collect()
+        let all = self.with_former_peers(volume.id, |member| {
+            let group = self.users_of(member).first().map(|user| self.group(user)).unwrap_or_default();
+            group.into_iter().flat_map(|machine| self.mounts_of(machine)).map(|(_, other)| other).collect()
+        });
+        all.into_iter().filter(|other| other.id != volume.id && primary(other) == primary(volume)).collect()
     }
 
     /// Plans to resume a volume from a copy.

@@ -1,0 +1,65 @@
+//! Keeps the volumes of a deleted machine together until another machine uses them.
+//!
+//! A service has no machine for a moment during an update. If its volumes were copied or repaired separately in that time,
+//! the next machine could find them at different instants.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::ids::{MachineId, VolumeId};
+use fabric::model::VolumeRecord;
+
+use super::super::State;
+
+/// The feature level from which volumes record their peers.
+const PEERS_LEVEL: u32 = 5;
+/// The most peers that one volume records.
+const PEERS_MAX: usize = 128;
+
+impl State {
+    /// The volumes that a deleted machine wrote together with this one. A link counts while either volume is unused.
+    pub fn former_peers<'a>(&'a self, volume: &VolumeRecord) -> Vec<&'a VolumeRecord> {
+        let peers = volume.options.written_with.iter().filter_map(|id| self.volumes.get(id));
+        peers
+            .filter(|peer| !volume.deleted && !peer.deleted && peer.options.written_with.contains(&volume.id))
+            .filter(|peer| self.users_of(volume).is_empty() || self.users_of(peer).is_empty())
+            .collect()
+    }
+
+    /// The `group` of a volume, with all groups that are linked to it by former peers, ordered by id.
+    pub fn with_former_peers<'a>(
+        &'a self,
+        id: VolumeId,
+        group: impl Fn(&'a VolumeRecord) -> Vec<&'a VolumeRecord>,
+    ) -> Vec<&'a VolumeRecord> {
+        let (mut found, mut pending) = (BTreeMap::new(), Vec::from_iter(self.volumes.get(&id)));
+        while let Some(next) = pending.pop() {
+            if found.contains_key(&next.id) {
+                continue;
+            }
+            for member in group(next).into_iter().chain([next]) {
+                if found.insert(member.id, member).is_none() {
+                    pending.extend(self.former_peers(member));
+                }
+            }
+        }
+        found.into_values().collect()
+    }
+
+    /// Links the copied volumes to which a machine writes. Call it before the machine is removed.
+    pub(in crate::state) fn record_peers(&mut self, id: MachineId) {
+        let Some(machine) = self.machines.get(&id).filter(|_| self.settings.feature_level >= PEERS_LEVEL) else {
+            return;
+        };
+        let mounts = self.mounts_of(machine).filter(|(mount, volume)| !mount.read_only && volume.copies_wanted > 0);
+        let written: Vec<&VolumeRecord> = mounts.map(|(_, volume)| volume).collect();
+        let mut linked = Vec::new();
+        for &volume in &written {
+            let peers = written.iter().copied().chain(self.former_peers(volume)).map(|peer| peer.id);
+            let peers: BTreeSet<VolumeId> = peers.filter(|peer| *peer != volume.id).take(PEERS_MAX).collect();
+            let mut volume = volume.clone();
+            volume.options.written_with = peers.into_iter().collect();
+            linked.push(volume);
+        }
+        self.put_changed(linked);
+    }
+}
