@@ -151,6 +151,9 @@ pub trait Software: fmt::Debug + Send + Sync {
         false
     }
 
+    /// Records that a host's wall clock was set.
+    fn clock_jumped(&self, _host: HostId) {}
+
     /// Notes that a host's disk has been corrupted.
     fn rotted(&self, _host: HostId) {}
 

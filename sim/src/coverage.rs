@@ -32,16 +32,21 @@ const LINES: [(&str, &str); 13] = [
 ];
 
 /// Situations that a long swarm of whole nodes under all faults must reach.
-pub const SITUATIONS: [&str; 100] = [
+pub const SITUATIONS: [&str; 109] = [
     "balanced",
     "copies-compared",
     "copies-damaged",
+    "copies-rejected",
     "copies-without-room",
     "crashes",
     "crashes-without-daemon",
     "cut-off-in-switch",
     "cuts",
     "daemons",
+    "database-dedicate-node",
+    "database-repair-volume",
+    "database-restore-volume",
+    "database-rolled-back",
     "destination-ends-in-preflight",
     "destination-ends-in-start",
     "destination-ends-in-stop",
@@ -65,6 +70,7 @@ pub const SITUATIONS: [&str; 100] = [
     "lapses",
     "layer-lost",
     "layer-swept",
+    "leader-jumps",
     "ledger-bytes-refused",
     "left",
     "level-raised",
@@ -82,6 +88,8 @@ pub const SITUATIONS: [&str; 100] = [
     "packets-lost",
     "partitions",
     "pauses",
+    "primaries-damaged",
+    "primary-isolated",
     "quota-refused",
     "reinstalled",
     "removed",
@@ -105,6 +113,7 @@ pub const SITUATIONS: [&str; 100] = [
     "taken-over",
     "takeovers",
     "thawed",
+    "time-recovered",
     "told-again",
     "torn",
     "updated",

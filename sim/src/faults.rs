@@ -272,6 +272,8 @@ pub enum Action {
     StopClock(HostId, u64),
     /// Sets a wall clock, wrong by so many microseconds.
     SetWall(HostId, i64),
+    /// Like [`Action::SetWall`], for the current leader. With `true` all other hosts jump too, as with a bad time server.
+    SetLeaderWall(i64, bool),
     /// Makes each sync of a host's disk take so many microseconds.
     SlowDisk(HostId, u64),
     /// Gives a host's daemon the processor only once in so many microseconds; 0 ends that.
@@ -357,6 +359,9 @@ const RATES: [u32; 4] = [1, 3, 6, 12];
 
 /// Least and most time between two actions, in microseconds.
 const GAP_US: std::ops::Range<u64> = 200_000..2_500_000;
+
+/// Jumps of a leader's wall clock.
+const LEADER_JUMP_HOURS: [i64; 4] = [-3, 2, 5, 11];
 
 /// Largest drift of a clock, in millionths: leases allow for this much.
 const DRIFT_PPM: i64 = 10_000;
@@ -522,6 +527,9 @@ impl Plan {
                 Action::Fade(host, rng.random_range(FADE_EXTRA_US))
             }
             Fault::StopClock => Action::StopClock(host, rng.random_range(20_000..8_000_000)),
+            Fault::WallJump if rng.random_bool(0.6) => {
+                Action::SetLeaderWall(LEADER_JUMP_HOURS.choose(rng)? * 3_600_000_000, rng.random_bool(0.3))
+            }
             Fault::WallJump => Action::SetWall(host, rng.random_range(-7_200_000_000..7_200_000_000)),
             Fault::SlowDisk | Fault::FullDisk | Fault::FailSync | Fault::FailWrite => {
                 self.disk_trouble(kind, host, now_us)

@@ -21,7 +21,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::ids::{Digest, MachineId, MoveId};
 use fabric::limits::LEASE_FREEZE_MARGIN;
-use fabric::model::{MachineSpec, MachineState, MachineStatus};
+use fabric::model::{MachineSpec, MachineState, MachineStatus, Name};
 use fabric::seams::Clock;
 use smartnode_runtime::{
     Duplex, ExecStream, Frozen, KeptDisk, Launch, Limits, LogLine, LogQuery, Meters, Moment, Monitor, Observed,
@@ -489,6 +489,11 @@ impl FakeRuntime {
     /// Machines that run now, without frozen ones.
     pub fn running(&self) -> Vec<Running> {
         self.kernel.running(self.clock.boottime())
+    }
+
+    /// Whether a machine of a tenant is running or frozen.
+    pub fn has_machine_up(&self, tenant: &Name) -> bool {
+        self.kernel.machines().values().any(|machine| machine.up && machine.launch.tenant == *tenant)
     }
 
     /// The spec with which a machine was started, and later changes to it.

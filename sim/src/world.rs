@@ -364,10 +364,8 @@ impl World {
                 let held = self.host(*id).hold(now_us, (now_us + length_us).min(calm_us), true);
                 self.count_many("stops", u64::from(held));
             }
-            Action::SetWall(id, offset_us) => {
-                self.host(*id).set_wall(*offset_us);
-                self.count("jumps");
-            }
+            Action::SetWall(id, offset_us) => self.set_wall(*id, *offset_us),
+            Action::SetLeaderWall(offset_us, with_others) => self.set_leader_wall(*offset_us, *with_others),
             Action::Busy(id, late_us) => self.host(*id).set_busy(*late_us),
             Action::SlowDisk(..)
             | Action::FillDisk(..)
@@ -398,6 +396,20 @@ impl World {
             Action::Rot(id, down_us) => self.lose(*id, *down_us, true),
             Action::LoseDisk(id, down_us) => self.lose(*id, *down_us, false),
         }
+    }
+
+    fn set_wall(&mut self, id: HostId, offset_us: i64) {
+        self.host(id).set_wall(offset_us);
+        self.observe(|software| software.clock_jumped(id));
+        self.count("jumps");
+    }
+
+    fn set_leader_wall(&mut self, offset_us: i64, with_others: bool) {
+        let Some(leader) = self.leader() else { return };
+        for id in (1..=self.config.hosts).map(HostId).filter(|id| with_others || *id == leader) {
+            self.set_wall(id, offset_us);
+        }
+        self.count("leader-jumps");
     }
 
     fn can_lose(&self, id: HostId) -> bool {

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use smartnode_sim::actor::Software;
 use smartnode_sim::coverage::LoggedSituations;
-use smartnode_sim::faults::{Faults, Skip};
+use smartnode_sim::faults::{Fault, Faults, Skip};
 use smartnode_sim::limits::OPERATIONS_MAX;
 use smartnode_sim::report::Report;
 use smartnode_sim::software::budget::Budget;
@@ -164,7 +164,9 @@ impl Settings {
             SoftwareKind::Ledger => Arc::new(Ledgers::new(Cluster::new(seed, self.nodes)?, calm_us, budget)),
             SoftwareKind::Node => {
                 let upgrades = seed.is_multiple_of(UPGRADED_SEEDS).then_some(seed / UPGRADED_SEEDS);
-                Arc::new(Nodes::new(calm_us, budget, upgrades))
+                let nodes = Nodes::new(calm_us, budget, upgrades);
+                // The database workload damages volumes, so it runs only where disks may rot.
+                Arc::new(if self.faults.has(Fault::Rot) { nodes.with_database(seed) } else { nodes })
             }
             SoftwareKind::Fragile => Arc::new(Fragile),
             SoftwareKind::LeakWallClock => Arc::new(leaks::WALL_CLOCK),

@@ -5,10 +5,12 @@ pub mod acknowledged;
 pub mod addresses;
 pub mod admissions;
 pub mod as_recorded;
+pub mod cluster_time;
 pub mod converged;
 #[cfg(test)]
 pub(crate) mod fixtures;
 pub mod garbage;
+pub mod good_copies;
 pub mod isolated;
 pub mod last_copies;
 pub mod linearizable;
@@ -24,4 +26,5 @@ pub mod takeovers;
 pub mod told;
 pub mod volumes;
 pub mod wishes;
+pub mod write_order;
 pub mod writers;

@@ -3,26 +3,31 @@
 //! Source: docs/services.md. `machines_once` checks that these machines run. The ledger itself checks that there are
 //! never more than the policy allows, whenever one is created.
 
-use fabric::model::{Desired, RolloutState, ServiceRecord};
+use fabric::model::{Desired, Name, RolloutState, ServiceRecord};
 use raft_store::state::State;
 
 /// A service must match its spec once none of its machines was placed for so long.
 const SETTLED_AFTER_MS: u64 = 6_000;
 
 /// Describes all violations by services whose machines were placed a while ago.
-pub fn check(state: &State) -> Vec<String> {
-    state.services.values().filter_map(|service| unsettled(state, service)).collect()
+pub fn check(state: &State, must_run: &dyn Fn(&Name) -> bool) -> Vec<String> {
+    state
+        .services
+        .values()
+        .filter(|service| must_run(&service.tenant))
+        .filter_map(|service| unsettled(state, service))
+        .collect()
 }
 
 fn unsettled(state: &State, service: &ServiceRecord) -> Option<String> {
     let there = service.members.iter().filter_map(|(id, member)| Some((member, state.machines.get(id)?)));
     // A replaced machine may finish its requests until its time for that is over.
-    let drains = |since_ms| since_ms + service.spec.update.drain_ms > state.settings.at_ms;
+    let drains = |since_ms| since_ms + service.spec.update.drain_ms > state.now_ms();
     let there = there.filter(|(member, _)| !member.leaving_ms.is_some_and(drains));
     let there: Vec<_> = there.filter(|(_, machine)| machine.desired != Desired::Deleted).collect();
     let placed = there.iter().filter_map(|(_, machine)| machine.placement.map(|placement| placement.since_ms));
     let changed_ms = placed.chain([service.rollout.since_ms]).max().unwrap_or(0);
-    if changed_ms + SETTLED_AFTER_MS > state.settings.at_ms {
+    if changed_ms + SETTLED_AFTER_MS > state.now_ms() {
         return None;
     }
     let (name, wanted, state) = (&service.name, service.replicas() as usize, service.rollout.state);
@@ -44,6 +49,10 @@ mod tests {
 
     use super::*;
     use crate::invariants::fixtures::{self, machine};
+
+    fn check(state: &State) -> Vec<String> {
+        super::check(state, &|_| true)
+    }
 
     /// Two machines of a template, and a service that has completed the rollout of its second template.
     fn state(template: u64, at_ms: u64) -> State {

@@ -35,7 +35,8 @@ pub fn apart(state: &State, alive: impl Fn(NodeId) -> bool) -> Option<String> {
         let is_complete = volume.copies_wanted > 0 && volume.copies.len() == volume.copies_wanted as usize;
         is_complete && volume.home.is_some_and(|home| home.settled && alive(home.node))
     };
-    state.machines.values().find_map(|machine| {
+    // Without a placed machine, the primaries themselves may be on different nodes.
+    state.machines.values().filter(|machine| machine.placement.is_some()).find_map(|machine| {
         let mut volumes: Vec<&VolumeRecord> =
             state.mounts_of(machine).map(|(_, volume)| volume).filter(follows).collect();
         volumes.sort_by_key(|volume| volume.copies.len());

@@ -4,7 +4,9 @@
 pub mod admins;
 pub mod budget;
 pub mod calls;
+pub mod clocks;
 pub mod cluster;
+pub mod database;
 pub mod fragile;
 pub mod greedy;
 pub mod gremlins;

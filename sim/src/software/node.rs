@@ -23,6 +23,7 @@ use fabric::token::JoinToken;
 use fabric::transport::Stream;
 use netvirt::plane::Plane;
 use raft_store::command::{Actor, Command};
+use raft_store::ledger::Ledger;
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
 use smartnode_daemon::{Node, Parts};
 use smartnode_machines::context::Context;
@@ -49,7 +50,9 @@ use crate::ports::FakePorts;
 use crate::scenario::{Expectation, Strike};
 use crate::software::admins::Admins;
 use crate::software::budget::Budget;
+use crate::software::clocks::Clocks;
 use crate::software::cluster::PORT;
+use crate::software::database::{self, Database};
 use crate::software::greedy::{self, Greedy};
 use crate::software::gremlins::Gremlins;
 use crate::software::history::{History, WRITES_IN_CALM_US, is_whole};
@@ -137,6 +140,8 @@ pub struct Nodes {
     gremlins: Gremlins,
     air: Air,
     vaults: Vaults,
+    database: Option<Database>,
+    clocks: Clocks,
     calm_us: u64,
     /// See [`Roster::version`].
     upgrades: Option<u64>,
@@ -169,9 +174,16 @@ impl Nodes {
             gremlins,
             air,
             vaults,
+            database: None,
+            clocks: Clocks::default(),
             calm_us,
             upgrades,
         }
+    }
+
+    /// Adds the database workload of the run with this seed.
+    pub fn with_database(self, seed: u64) -> Self {
+        Nodes { database: Some(Database::new(seed, self.vaults.clone(), self.budget.clone())), ..self }
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeMap<HostId, Arc<Context>>> {
@@ -240,13 +252,20 @@ impl Nodes {
             }
             Expectation::Machines => {
                 let ledger = self.history.ledger(up).ok_or("nobody has a ledger")?;
-                self.operators.verdict(up, &ledger).into_iter().next()
+                self.machine_violations(up, &ledger).into_iter().next()
             }
             Expectation::Volumes => {
                 let ledger = self.history.ledger(up).ok_or("nobody has a ledger")?;
                 self.operators.spared().or_else(|| ledger.read(|state| self.vaults.lacks(state)))
             }
         })
+    }
+
+    /// The database has to run only if the faults have left one node with all its volumes.
+    fn machine_violations(&self, up: &[HostId], ledger: &Ledger) -> Vec<String> {
+        let must_run =
+            ledger.read(|state| !self.vaults.intact_nodes(state).is_empty() && !database::may_be_down(state));
+        self.operators.verdict(up, ledger, &|tenant| must_run || !database::owns(tenant))
     }
 
     /// Creates or joins a cluster, until this host's directory is that of a member.
@@ -322,7 +341,7 @@ impl Nodes {
             host: Arc::new(QuietHost(boot.disk.clone())),
             runtime: boot.machines.clone(),
             layers: boot.layers.clone(),
-            volumes: Arc::new(FakeVolumes::new(self.vaults.clone(), me, boot.recorder.clone())),
+            volumes: Arc::new(FakeVolumes::new(self.vaults.clone(), me, boot.recorder.clone(), boot.machines.clone())),
             ports: Arc::new(FakePorts::default()),
             overlay: Overlay::new(me, Plane::new(me, boot.seams.clock.clone()), Box::new(switches)),
             images: Box::new(|_| Arc::new(AllImages)),
@@ -365,6 +384,11 @@ impl Nodes {
     /// Runs clients, operators and the other software at a node until its daemon ends.
     async fn live(&self, boot: &Boot, node: &Node) -> anyhow::Result<Ending> {
         let ledger = &node.context().cluster.ledger;
+        let database = async {
+            if let Some(database) = &self.database {
+                database.work(boot, ledger, &self.roster).await;
+            }
+        };
         let work = async {
             tokio::join!(
                 self.history.work(boot, ledger),
@@ -375,6 +399,8 @@ impl Nodes {
                 self.admins.work(boot, node),
                 self.gremlins.work(boot, node),
                 self.prove(boot),
+                self.clocks.watch(boot, ledger, &self.roster),
+                database,
             );
             std::future::pending::<()>().await;
         };
@@ -472,7 +498,7 @@ impl Software for Nodes {
         failed.extend(self.gremlins.verdict(up));
         failed.extend(converged::check(&views));
         if let Some(ledger) = self.history.ledger(up) {
-            failed.extend(self.operators.verdict(up, &ledger));
+            failed.extend(self.machine_violations(up, &ledger));
             failed.extend(self.operators.settled(&ledger));
             failed.extend(ledger.read(wishes::check));
             failed.extend(ledger.read(greedy::check));
@@ -480,6 +506,9 @@ impl Software for Nodes {
             let alive: BTreeSet<NodeId> = up.iter().filter_map(|host| self.roster.node(*host)).collect();
             failed.extend(ledger.read(|state| self.vaults.spoilt(state, |node| alive.contains(&node))));
             failed.extend(ledger.read(|state| volumes::apart(state, |node| alive.contains(&node))));
+        }
+        if let Some(first) = failed.first_mut() {
+            first.push_str(&self.vaults.explain());
         }
         failed
     }
@@ -498,6 +527,10 @@ impl Software for Nodes {
                 learned && voters.len() >= 3 && !voters.iter().any(|id| gone.contains(id))
             })
         })
+    }
+
+    fn clock_jumped(&self, host: HostId) {
+        self.clocks.record_jump(host, self.history.ledger(&[host]).as_ref());
     }
 
     fn rotted(&self, host: HostId) {
@@ -527,7 +560,8 @@ impl Software for Nodes {
     }
 
     fn judge(&self, running: &[(HostId, Running)], destroyed: &[Destroyed], takeovers: &[Takeover]) -> Option<String> {
-        self.operators.judge(running, destroyed, (takeovers, &self.history.told()))
+        let violation = self.operators.judge(running, destroyed, (takeovers, &self.history.told()));
+        violation.or_else(|| self.database.as_ref()?.write(running, &self.roster))
     }
 
     fn leader(&self, up: &[HostId]) -> Option<HostId> {

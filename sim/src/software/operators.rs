@@ -44,7 +44,7 @@ use crate::kernel::{FakeRuntime, Running};
 use crate::scenario::Strike;
 use crate::software::budget::Budget;
 use crate::software::history::{is_shown, is_whole};
-use crate::software::{guests, outside, served, sharing, strikes};
+use crate::software::{database, guests, outside, served, sharing, strikes};
 
 /// Most machines in the cluster at once.
 const MACHINES_MAX: usize = 8;
@@ -102,6 +102,8 @@ struct OperatorsState {
     moved: Moved,
     disks: OwnDisks,
     writers: Writers,
+    /// The ledger index at which each host's machines were last read.
+    scanned: BTreeMap<HostId, u64>,
     orders: Orders,
     /// Machines that the service has had. It deletes them when it needs to.
     served: BTreeSet<MachineId>,
@@ -202,7 +204,7 @@ impl OperatorsState {
         };
         let refused = ledger.read(there);
         let cut = ledger.read(|state| {
-            let mut machines = state.machines.values().filter(|record| !served::is_served(record));
+            let mut machines = state.machines.values().filter(|record| is_operated(record));
             // The ledger itself writes the history.
             let asked = |record: &MachineRecord| MachineOptions {
                 history: MachineHistory::default(),
@@ -218,6 +220,11 @@ impl OperatorsState {
         };
         seen.into_iter().flat_map(judge).chain(refused).chain(cut).collect()
     }
+}
+
+/// Whether operators change a machine. They only move those of other workloads.
+fn is_operated(record: &MachineRecord) -> bool {
+    !served::is_served(record) && !database::owns(&record.tenant)
 }
 
 fn has_volume(record: &MachineRecord) -> bool {
@@ -277,7 +284,8 @@ fn next_copies(ledger: &Ledger) -> Option<Order> {
         return Some(Order::Ledger(command));
     }
     let is_single = |it: &VolumeRecord| it.copies_wanted == 0 && !it.deleted && it.options.outside.is_none();
-    let single = ledger.read(|state| state.volumes.values().find(|it| is_single(it)).cloned())?;
+    let single =
+        ledger.read(|state| state.volumes.values().find(|it| is_single(it) && it.snapshot_of.is_none()).cloned())?;
     let change = VolumeCommand::Change {
         tenant: single.tenant,
         name: single.name,
@@ -298,6 +306,12 @@ fn changed(record: Box<MachineRecord>, rng: &mut StdRng) -> Order {
         spec.env = vec![(TURN.to_owned(), rng.random::<u32>().to_string())];
     }
     Order::Change(record, Box::new(MachineChange { spec, restart, pull: false, keep_disk: false }))
+}
+
+fn waiting_reasons(state: &State) -> Vec<String> {
+    let reason =
+        |it: &MachineRecord| Some(format!("machine {:?} ({}) is waiting: {}", it.id, it.name, it.waiting.as_ref()?));
+    state.machines.values().filter_map(reason).collect()
 }
 
 /// Whether a machine waits for its disk.
@@ -545,11 +559,13 @@ impl Operators {
         (takeovers, told): (&[Takeover], &[DiskEvent]),
     ) -> Option<String> {
         let mut known = self.known();
-        let OperatorsState { moved, disks, writers, contexts, orders, served, .. } = &mut *known;
-        for at in contexts.values() {
-            at.cluster.ledger.read(|state| {
-                served.extend(served::machines(state));
-                writers.learn(state);
+        let OperatorsState { moved, disks, writers, contexts, orders, served, scanned, .. } = &mut *known;
+        for (host, at) in &*contexts {
+            at.cluster.ledger.read_at(|index, state| {
+                if scanned.insert(*host, index) != Some(index) {
+                    served.extend(served::machines(state));
+                    writers.learn(state);
+                }
             });
         }
         takeovers.iter().for_each(|takeover| moved.taken_over(*takeover));
@@ -607,7 +623,7 @@ impl Operators {
             let image = state.images.contains_key(&(tenant.clone(), name(IMAGE)));
             let limited = state.tenants.get(&first).is_some_and(|record| record.quota.machines.is_some());
             let joined = state.network_by_name(&tenant, &name(NETWORK)).is_some();
-            let machines = state.machines.values().filter(|record| !served::is_served(record)).cloned();
+            let machines = state.machines.values().filter(|record| is_operated(record)).cloned();
             (made, image, joined, limited, machines.collect::<Vec<_>>())
         });
         if !made {
@@ -669,8 +685,9 @@ impl Operators {
         }
     }
 
-    /// Describes all violations by the machines after the calm, based on the ledger of a host that is up.
-    pub fn verdict(&self, up: &[HostId], ledger: &Ledger) -> Vec<String> {
+    /// Describes all violations by the machines after the calm, based on the ledger of a host that is up. `must_run`
+    /// selects the tenants whose machines and services have to be running.
+    pub fn verdict(&self, up: &[HostId], ledger: &Ledger, must_run: &dyn Fn(&Name) -> bool) -> Vec<String> {
         let mut known = self.known();
         let nodes = known.nodes.clone();
         let alive = known.contexts.iter().filter(|(host, _)| up.contains(host)).map(|(_, context)| context.cluster.me);
@@ -683,6 +700,7 @@ impl Operators {
                 waits(record) && record.placement.is_some_and(|placement| !alive.contains(&placement.node))
             };
             let running = state.machines.values().filter(|record| record.desired == Desired::Running);
+            let running = running.filter(|record| must_run(&record.tenant));
             let running = running.filter(|record| !stuck(record) && !sharing::lacks_volumes(state, record, &alive));
             let running =
                 running.filter(|record| record.placement.is_some() || promises::fits_somewhere(state, record));
@@ -696,6 +714,7 @@ impl Operators {
         let kernels = up.iter().filter_map(|host| known.kernels.get(host).map(|kernel| (*host, kernel)));
         let running: Vec<(HostId, Running)> = kernels
             .flat_map(|(host, kernel)| kernel.running().into_iter().map(move |machine| (host, machine)))
+            .filter(|(_, it)| ledger.read(|state| state.machines.get(&it.id).is_none_or(|it| must_run(&it.tenant))))
             .collect();
         let mut failed = machines_once::check(&wanted, &running);
         let given = |(host, machine): &(HostId, Running)| {
@@ -704,7 +723,7 @@ impl Operators {
         let recorded = ledger.read(|state| state.machines.iter().map(|(id, it)| (*id, it.spec.clone())).collect());
         failed.extend(as_recorded::check(&recorded, &running.iter().filter_map(given).collect::<Vec<_>>()));
         failed.extend(left);
-        failed.extend(ledger.read(services::check));
+        failed.extend(ledger.read(|state| services::check(state, must_run)));
         failed.extend(ledger.read(outside::check));
         if ledger.read(served::is_replaced) {
             known.reached.insert("service-replaced".to_owned(), 1);
@@ -715,11 +734,9 @@ impl Operators {
         });
         failed.extend(closed);
         if !failed.is_empty() {
+            failed.extend(ledger.read(waiting_reasons));
             let owned = wanted.iter().filter_map(|(id, place)| Some((id, known.kernels.get(&place.as_ref()?.0)?)));
-            let why = |id| ledger.read(|state| state.machines.get(id)?.waiting.clone()).unwrap_or_default();
-            failed.extend(
-                owned.map(|(id, kernel)| format!("machine {id:?} at its owner: {} {}", kernel.describe(*id), why(id))),
-            );
+            failed.extend(owned.map(|(id, kernel)| format!("machine {id:?} at its owner: {}", kernel.describe(*id))));
         }
         failed
     }

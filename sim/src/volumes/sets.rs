@@ -67,6 +67,7 @@ impl FakeVolumes {
                     rounds[index].left.insert(node, reason.clone());
                 } else {
                     rounds[index].copies.push(node);
+                    self.stamp_if_idle(set.members[index].volume, commits[index]);
                     self.copies.lock().await.insert((set.members[index].volume, node), pipe);
                 }
             }
@@ -124,6 +125,15 @@ impl FakeVolumes {
             commits.push((member.volume, commit));
         }
         commits.into_iter().for_each(|(volume, commit)| self.apply(volume, commit));
+    }
+
+    /// An unmounted primary equals its copy after a round, so its machine may start on either node.
+    fn stamp_if_idle(&self, volume: VolumeId, commit: CommitV1) {
+        let (stored, is_tracked) = (self.lying(volume), self.vaults.hold().observer.covers(volume));
+        let is_unchanged = (stored.epoch, stored.content) == (commit.stamp.epoch, commit.size_bytes);
+        if is_tracked && is_unchanged && !self.is_local(commit) && self.check_unmounted(volume).is_ok() {
+            self.lay(volume, StoredVolume { stamp: Some(commit.stamp), ..stored });
+        }
     }
 
     fn is_local(&self, commit: CommitV1) -> bool {

@@ -1,0 +1,100 @@
+//! I13: one wrong wall clock does not shift cluster time, and cluster time recovers once all clocks are right.
+//!
+//! Source: docs/time.md. Neither rule applies to a sole voter, or before the feature level at which voters compare clocks.
+
+use std::collections::BTreeSet;
+
+use crate::clock::EPOCH;
+use crate::ids::HostId;
+
+/// Allows for stopped monotonic clocks and for periods without a quorum. Injected jumps are far larger.
+const ERROR_IN_FAULTS_MS: u64 = 60_000;
+/// The largest error after recovery, apart from drift.
+const ERROR_MS: u64 = 5_000;
+/// Simulated wall clocks drift by up to one part in this many.
+const DRIFT_DIVISOR: u64 = 100;
+/// The time in the calm that a leader needs to poll the voters and commit a correction.
+const RECOVERY_US: u64 = 10_000_000;
+/// A new leader first finishes its poll interval as a follower.
+const FIRST_POLL_US: u64 = 17_000_000;
+
+/// The cluster time of a leader. Times in microseconds are world times.
+#[derive(Debug, Clone, Copy)]
+pub struct Sample {
+    /// Cluster time, in Unix milliseconds.
+    pub time_ms: u64,
+    /// When it was read.
+    pub now_us: u64,
+    /// Since when this leader has been able to compare its clock with other voters.
+    pub since_us: u64,
+    /// The start of the calm.
+    pub calm_us: u64,
+}
+
+impl Sample {
+    /// Whether any earlier error must have been corrected.
+    pub fn is_after_recovery(&self) -> bool {
+        self.now_us >= (self.calm_us + RECOVERY_US).max(self.since_us + FIRST_POLL_US)
+    }
+}
+
+/// The clock faults of a run so far.
+#[derive(Debug, Default)]
+pub struct ClusterTime {
+    wrong_hosts: BTreeSet<HostId>,
+    was_unprotected: bool,
+}
+
+impl ClusterTime {
+    /// Records that a host's wall clock was set.
+    pub fn record_jump(&mut self, host: HostId) {
+        self.wrong_hosts.insert(host);
+    }
+
+    /// Records that a leader currently has only its own clock.
+    pub fn record_unprotected(&mut self) {
+        self.was_unprotected |= !self.wrong_hosts.is_empty();
+    }
+
+    /// Describes the violation by a sample, if there is one.
+    pub fn check(&self, sample: Sample) -> Option<String> {
+        let elapsed_ms = sample.now_us / 1000;
+        let error_ms = sample.time_ms as i64 - (EPOCH.as_millis() as u64 + elapsed_ms) as i64;
+        let (limit_ms, reason) = if sample.is_after_recovery() {
+            (ERROR_MS, "all clocks are right again")
+        } else if self.wrong_hosts.len() <= 1 && !self.was_unprotected {
+            (ERROR_IN_FAULTS_MS, "at most one clock was wrong")
+        } else {
+            return None;
+        };
+        (error_ms.unsigned_abs() > limit_ms + elapsed_ms / DRIFT_DIVISOR).then(|| {
+            format!(
+                "I13: cluster time is off by {:+} s, although {reason}; jumps: {:?}",
+                error_ms / 1000,
+                self.wrong_hosts
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_several_wrong_clocks_excuse_an_error_and_only_until_recovery() {
+        let sample = |now_s: u64, error_s: u64| Sample {
+            time_ms: (EPOCH.as_secs() + now_s + error_s) * 1000,
+            now_us: now_s * 1_000_000,
+            since_us: 0,
+            calm_us: 45_000_000,
+        };
+        let mut time = ClusterTime::default();
+        time.record_jump(HostId(1));
+        assert!(time.check(sample(20, 7200)).unwrap().contains("+7200 s"));
+        time.record_jump(HostId(2));
+        assert_eq!(time.check(sample(20, 7200)), None);
+        assert!(time.check(sample(59, 7200)).is_some());
+        assert_eq!(time.check(sample(59, 1)), None);
+    }
+}

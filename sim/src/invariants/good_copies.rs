@@ -1,0 +1,75 @@
+//! I12: the last good copy of a volume ends only by a command that named it, even under damage and during restores.
+//!
+//! Source: docs/volumes.md. A copy is good if the ledger lists it and its content is intact, which the simulator reads from
+//! the disk. It ends when it is overwritten, deleted or no longer listed. A restore names the primary's content, and no other.
+//! Removed nodes are covered by [`super::last_copies`]. Injected damage always spares one good copy.
+
+use std::collections::BTreeSet;
+
+use fabric::ids::NodeId;
+use fabric::model::{Beginning, VolumeRecord};
+
+/// The primary whose content an unfinished restore replaces.
+fn restoring(volume: &VolumeRecord) -> Option<NodeId> {
+    volume.home.filter(|home| !home.settled && matches!(home.begins, Beginning::Volume(_))).map(|home| home.node)
+}
+
+/// The nodes with a good copy of one volume at the last check.
+#[derive(Debug, Default)]
+pub struct GoodCopies(BTreeSet<NodeId>);
+
+impl GoodCopies {
+    /// Records the nodes that now have a `good` copy. Describes the violation if the last one has just ended.
+    pub fn check(
+        &mut self,
+        volume: &VolumeRecord,
+        mut good: BTreeSet<NodeId>,
+        is_member: impl Fn(NodeId) -> bool,
+    ) -> Option<String> {
+        let counts = |node: &NodeId| is_member(*node) && Some(*node) != restoring(volume);
+        good.retain(counts);
+        let last = std::mem::replace(&mut self.0, good).into_iter().find(counts)?;
+        self.0.is_empty().then(|| {
+            format!(
+                "I12: the last good copy of volume {} on {} ended, and no command named it",
+                volume.name,
+                last.short()
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::ids::VolumeId;
+    use fabric::model::VolumeHome;
+
+    use super::*;
+
+    const PRIMARY: NodeId = NodeId([1; 32]);
+    const COPY: NodeId = NodeId([2; 32]);
+    const REMOVED: NodeId = NodeId([3; 32]);
+
+    fn violates(before: &[NodeId], after: &[NodeId], is_restoring: bool) -> bool {
+        let key = (VolumeId([1; 16]), "default".parse().unwrap(), "data".parse().unwrap());
+        let (begins, settled) = (Beginning::Volume(VolumeId([2; 16])), !is_restoring);
+        let home = VolumeHome { node: PRIMARY, epoch: 2, begins, from: None, settled, lost: false, since_ms: 0 };
+        let volume = VolumeRecord { home: Some(home), ..VolumeRecord::new(key, 1 << 30, (1, 1_000), 0) };
+        let mut copies = GoodCopies(before.iter().copied().collect());
+        copies.check(&volume, after.iter().copied().collect(), |node| node != REMOVED).is_some()
+    }
+
+    #[test]
+    fn the_last_good_copy_may_only_be_replaced_or_removed_with_its_node() {
+        assert!(violates(&[COPY], &[], false));
+        assert!(!violates(&[COPY], &[PRIMARY], false));
+        assert!(!violates(&[REMOVED], &[], false));
+    }
+
+    #[test]
+    fn an_unfinished_restore_must_keep_a_copy() {
+        assert!(violates(&[PRIMARY, COPY], &[PRIMARY], true));
+        assert!(!violates(&[PRIMARY, COPY], &[PRIMARY, COPY], true));
+        assert!(!violates(&[PRIMARY], &[PRIMARY], true));
+    }
+}

@@ -1,0 +1,62 @@
+//! Samples cluster time on the leader, for [`crate::invariants::cluster_time`].
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use raft_store::ledger::Ledger;
+
+use crate::actor::{Boot, HostId};
+use crate::invariants::cluster_time::{ClusterTime, Sample};
+use crate::software::roster::Roster;
+
+const INTERVAL: Duration = Duration::from_millis(250);
+/// The feature level from which voters compare their clocks.
+const LEVEL: u32 = 5;
+/// Time that a node needs to learn cluster time after it starts or is elected.
+const WARM_UP_US: u64 = 3_000_000;
+
+/// The observer of cluster time. Clones share its state.
+#[derive(Debug, Clone, Default)]
+pub struct Clocks(Arc<Mutex<ClusterTime>>);
+
+fn is_protected(ledger: &Ledger) -> bool {
+    ledger.status().voters.len() > 1 && ledger.read(|state| state.settings.feature_level >= LEVEL)
+}
+
+impl Clocks {
+    fn lock(&self) -> MutexGuard<'_, ClusterTime> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that a host's wall clock was set. `ledger` is that host's replica, if it has one.
+    pub fn record_jump(&self, host: HostId, ledger: Option<&Ledger>) {
+        self.lock().record_jump(host);
+        if !ledger.is_some_and(is_protected) {
+            self.lock().record_unprotected();
+        }
+    }
+
+    /// Samples while this node leads. Returns after a violation.
+    pub async fn watch(&self, boot: &Boot, ledger: &Ledger, roster: &Roster) {
+        let mut since_us = boot.recorder.world_us();
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            let now_us = boot.recorder.world_us();
+            if ledger.status().leader != Some(ledger.node()) {
+                since_us = now_us;
+            } else if !is_protected(ledger) {
+                since_us = now_us;
+                self.lock().record_unprotected();
+            } else if now_us >= since_us + WARM_UP_US {
+                let sample =
+                    Sample { time_ms: ledger.time().as_millis() as u64, now_us, since_us, calm_us: boot.calm_us };
+                if let Some(violation) = self.lock().check(sample) {
+                    return boot.recorder.violation(&violation);
+                }
+                if sample.is_after_recovery() && ledger.read(|state| state.stamp_offset_ms() > 0) {
+                    roster.reached("time-recovered");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! The ledger commands of the database workload. Pure.
+
+use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
+use fabric::model::{
+    Desired, MachineRecord, MachineSpec, Name, Quota, Resources, ServiceChange, ServiceOrder, ServiceSpec,
+    UpdatePolicy, VolumeRecord,
+};
+use raft_store::command::{Command, GroupAction, GroupCommand, NodePatch, ServiceAsk, VolumeCommand, WallAsk};
+use raft_store::state::State;
+
+/// The name of the tenant, its image, and its machine or service.
+pub const TENANT: &str = "database";
+const DATA: &str = "data";
+const SNAPSHOT: &str = "before";
+/// The volumes and their copy intervals in milliseconds, which differ so that separate copies would diverge.
+const VOLUMES: [(&str, u64); 2] = [(DATA, 2_000), ("wal", 3_300)];
+
+/// How a run deploys the database.
+#[derive(Debug, Clone, Copy)]
+pub struct Layout {
+    pub is_service: bool,
+    pub copies: u32,
+}
+
+pub fn name(text: &str) -> Name {
+    text.parse().expect("a valid name")
+}
+
+fn id(text: &str) -> [u8; 16] {
+    *Digest::of(format!("{TENANT}/{text}").as_bytes()).0.first_chunk().expect("a digest has 32 bytes")
+}
+
+/// The database's volumes, without snapshots and host folders.
+pub fn volumes(state: &State) -> Vec<&VolumeRecord> {
+    VOLUMES.iter().filter_map(|(volume, _)| state.volume_by_name(&name(TENANT), &name(volume))).collect()
+}
+
+pub fn machines(state: &State) -> impl Iterator<Item = &MachineRecord> {
+    state.machines.values().filter(|machine| machine.tenant.as_str() == TENANT)
+}
+
+fn service_command(request: ServiceAsk) -> Command {
+    Command::Service { tenant: name(TENANT), name: name(TENANT), ask: Box::new(request) }
+}
+
+fn change_service(state: &State, edit: impl FnOnce(&mut ServiceSpec)) -> Option<Command> {
+    let current = &state.service(&name(TENANT), &name(TENANT))?.spec;
+    let mut spec = current.clone();
+    edit(&mut spec);
+    let change = (spec != *current).then(|| ServiceChange::Spec(Box::new(ServiceOrder { spec, pull: false })))?;
+    Some(service_command(ServiceAsk::Change { change, expected_revision: None }))
+}
+
+/// Creates the next missing part of the deployment.
+pub fn deploy(state: &State, layout: Layout) -> Option<Command> {
+    let tenant = name(TENANT);
+    if !state.tenants.contains_key(&tenant) {
+        return Some(Command::CreateTenant { name: tenant, parent: None, quota: Quota::default() });
+    }
+    if !state.images.contains_key(&(tenant.clone(), tenant.clone())) {
+        let digest = Digest::of(TENANT.as_bytes());
+        return Some(Command::PutImage { tenant, name: name(TENANT), digest, size_bytes: 1, expected_revision: None });
+    }
+    if let Some((volume, every_ms)) = VOLUMES.get(volumes(state).len()).copied() {
+        return Some(Command::Volume(Box::new(VolumeCommand::Create {
+            id: VolumeId(id(volume)),
+            tenant,
+            name: name(volume),
+            size_bytes: 16 << 20,
+            copies: layout.copies,
+            every_ms,
+            of: None,
+            snapshot: false,
+        })));
+    }
+    if state.service(&tenant, &tenant).is_some() || machines(state).next().is_some() {
+        return None;
+    }
+    let resources = Resources { cpu_millis: 1, memory_bytes: 4 << 20, ..Resources::default() };
+    let mut spec = MachineSpec { resources, exclusive: true, ..MachineSpec::new(tenant.clone()) };
+    spec.options.volumes = VOLUMES.iter().map(|(volume, _)| format!("{volume}:/{volume}")).collect();
+    if layout.is_service {
+        let update = UpdatePolicy { monitor_ms: 500, drain_ms: 0, ..UpdatePolicy::default() };
+        let spec = ServiceSpec { replicas: 1, update, ..ServiceSpec::new(spec) };
+        return Some(service_command(ServiceAsk::Create(Box::new(ServiceOrder { spec, pull: false }))));
+    }
+    let (id, spec) = (MachineId(id(TENANT)), Box::new(spec));
+    Some(Command::CreateMachine { id, tenant, name: name(TENANT), spec, desired: Desired::Running })
+}
+
+/// Starts or stops the database, unless it already has that desired state.
+pub fn set_desired(state: &State, desired: Desired) -> Option<Command> {
+    let Some(machine) = state.machine_by_name(&name(TENANT), &name(TENANT)) else {
+        return change_service(state, |spec| spec.replicas = u32::from(desired == Desired::Running));
+    };
+    let command = Command::SetDesired { machine: machine.id, desired, over: None, expected_revision: None };
+    (machine.desired != desired).then_some(command)
+}
+
+/// Replaces the service's machine. A standalone machine is stopped, and the workload then starts it again.
+pub fn update(state: &State) -> Option<Command> {
+    let env = vec![("VERSION".to_owned(), state.settings.index.to_string())];
+    change_service(state, |spec| spec.machine.env = env).or_else(|| set_desired(state, Desired::Stopped))
+}
+
+fn group_command(name: Name, action: GroupAction) -> Command {
+    let command = GroupCommand { tenant: self::name(TENANT), name, action };
+    Command::Volume(Box::new(VolumeCommand::Group(Box::new(command))))
+}
+
+pub fn snapshot(number: u32) -> Command {
+    let sources =
+        VOLUMES.iter().map(|(volume, _)| (name(volume), VolumeId(id(&format!("{volume}{number}"))))).collect();
+    group_command(name(&format!("{SNAPSHOT}{number}")), GroupAction::Snapshot { sources, copies: 0, every_ms: 10_000 })
+}
+
+pub fn restore(number: u32) -> Command {
+    let from = name(&format!("{SNAPSHOT}{number}"));
+    group_command(name(DATA), GroupAction::Restore { from, expected_revision: None })
+}
+
+/// Responds to a damage alert by resuming from a copy. Unfinished snapshots block that, and are deleted first.
+pub fn repair(state: &State) -> Option<Command> {
+    let needs_repair = |volume: &&VolumeRecord| volume.damage().is_some() && volume.repair().is_none();
+    let volume = volumes(state).into_iter().find(needs_repair)?;
+    let is_unfinished = |it: &&VolumeRecord| it.snapshot_of.is_some() && it.home.is_some_and(|home| !home.settled);
+    if let Some(snapshot) = state.volumes.values().filter(|it| !it.deleted).find(is_unfinished) {
+        let (tenant, name) = (snapshot.tenant.clone(), snapshot.name.clone());
+        return Some(Command::Volume(Box::new(VolumeCommand::Delete { tenant, name, expected_revision: None })));
+    }
+    Some(Command::Volume(Box::new(VolumeCommand::Repair {
+        tenant: name(TENANT),
+        name: volume.name.clone(),
+        accept_damage: false,
+        to: Some(state.resume_plan(volume).nodes.pop_first()?),
+        expected_revision: Some(volume.revision),
+    })))
+}
+
+pub fn cordon(node: NodeId) -> Command {
+    let patch = Box::new(NodePatch { cordoned: Some(true), ..NodePatch::default() });
+    Command::UpdateNode { node, patch, expected_revision: None }
+}
+
+pub fn dedicate(node: NodeId, tenant: Option<&str>) -> Command {
+    Command::Wall(Box::new(WallAsk::Dedicate { node, tenant: tenant.map(name) }))
+}
+
+pub fn end_dedication(state: &State) -> Option<Command> {
+    state.nodes.keys().find(|node| state.dedicated_to(**node).is_some()).map(|node| dedicate(*node, None))
+}

@@ -1,0 +1,239 @@
+//! A database that writes to two copied volumes, and an operator who combines features around it: outages, damage, group
+//! restores, dedicated nodes, cordons and updates.
+//!
+//! Random faults rarely line up in these ways, so the operator runs short episodes on top of them. Commands go straight to
+//! the leader's ledger, like requests that passed the API's checks just before a node failed.
+
+mod commands;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::{Desired, Name};
+use raft_store::command::{Actor, Command};
+use raft_store::ledger::Ledger;
+use raft_store::state::State;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, IteratorRandom};
+
+use self::commands::{Layout, TENANT};
+use crate::actor::{Blow, Boot, Harm, HostId, Stroke};
+use crate::kernel::Running;
+use crate::random;
+use crate::software::budget::Budget;
+use crate::software::history::is_whole;
+use crate::software::roster::Roster;
+use crate::volumes::Vaults;
+
+/// The feature level of atomic copies.
+const LEVEL: u32 = 5;
+const STEP_INTERVAL: Duration = Duration::from_millis(250);
+/// The time between the starts of two episodes.
+const EPISODE_US: std::ops::Range<u64> = 5_000_000..10_000_000;
+/// Most outages outlast a lease, and so cause a failover.
+const OUTAGE_US: std::ops::Range<u64> = 6_000_000..14_000_000;
+/// Episodes and dedications end this long before the calm, which leaves time for repairs.
+const WIND_DOWN_US: u64 = 8_000_000;
+/// A tenant without machines, so that dedicating a node to it confines no other workload.
+const OTHER_TENANT: &str = "register-0";
+
+#[derive(Debug, Clone, Copy)]
+enum Target {
+    Primary,
+    Copy,
+    Any,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Isolate,
+    Damage(Target),
+    Cordon(Target),
+    Dedicate(Target, &'static str),
+    Update,
+    Snapshot,
+    Stop,
+    Restore,
+    Wait,
+}
+
+const EPISODES: [&[Step]; 10] = {
+    use Step::*;
+    use Target::{Any, Copy, Primary};
+    [
+        &[Wait, Isolate],
+        &[Isolate, Damage(Copy)],
+        &[Damage(Primary), Update],
+        &[Damage(Primary), Wait, Isolate],
+        &[Snapshot, Wait, Stop, Wait, Isolate, Restore],
+        &[Snapshot, Damage(Any), Stop, Wait, Restore, Isolate],
+        &[Cordon(Primary), Update],
+        &[Cordon(Copy), Update, Isolate],
+        &[Dedicate(Copy, OTHER_TENANT), Update, Wait, Isolate],
+        &[Dedicate(Any, TENANT), Dedicate(Any, TENANT), Update],
+    ]
+};
+
+/// Whether a tenant belongs to this workload.
+pub fn owns(tenant: &Name) -> bool {
+    tenant.as_str() == TENANT
+}
+
+/// Whether the database may still be down after the calm although its data is intact. An interrupted drain can leave its
+/// volumes on different nodes until an operator moves one, and the back-off after failed starts can outlast the calm.
+pub fn may_be_down(state: &State) -> bool {
+    let volumes = commands::volumes(state);
+    let primaries: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| Some(volume.home?.node)).collect();
+    let is_backing_off = commands::machines(state).any(|it| it.failures > 0 && it.not_before_ms > state.now_ms());
+    let is_resuming = volumes.iter().any(|volume| volume.home.is_some_and(|home| home.lost || !home.settled));
+    primaries.len() > 1 || (is_backing_off && is_resuming)
+}
+
+#[derive(Debug)]
+struct Workload {
+    rng: StdRng,
+    layout: Layout,
+    vaults: Vaults,
+    budget: Budget,
+    steps: VecDeque<Step>,
+    episodes: u32,
+    next_episode_us: u64,
+    blows: BTreeMap<NodeId, Blow>,
+    machines: BTreeSet<MachineId>,
+    /// The highest ledger index that any node has applied.
+    index: u64,
+}
+
+/// Whether the volumes have copies, and no move, failover or restore is in progress.
+fn is_steady(state: &State) -> bool {
+    let is_moving = commands::machines(state).any(|machine| machine.placement.is_some_and(|at| at.moving.is_some()));
+    let mut volumes = commands::volumes(state).into_iter();
+    !is_moving && volumes.all(|it| !it.copies.is_empty() && it.home.is_some_and(|home| home.settled && !home.lost))
+}
+
+impl Workload {
+    fn next_command(&mut self, boot: &Boot, state: &State) -> Option<Command> {
+        let now_us = boot.recorder.world_us();
+        let recover = || commands::set_desired(state, Desired::Running).or_else(|| commands::repair(state));
+        if state.settings.feature_level < LEVEL || state.settings.index < self.index {
+            return None;
+        }
+        if now_us + WIND_DOWN_US >= boot.calm_us {
+            return commands::end_dedication(state).or_else(recover);
+        }
+        if let Some(command) = commands::deploy(state, self.layout) {
+            return (state.nodes.len() > self.layout.copies as usize && self.budget.take()).then_some(command);
+        }
+        if let Some(step) = self.steps.pop_front() {
+            boot.recorder.event(format_args!("database step {step:?}"));
+            return self.perform(step, state);
+        }
+        let is_due = now_us >= self.next_episode_us;
+        let command = commands::end_dedication(state).filter(|_| is_due && !is_steady(state)).or_else(recover);
+        if command.is_none() && is_due && is_steady(state) && self.budget.take() {
+            self.steps.extend(*EPISODES.choose(&mut self.rng)?);
+            self.episodes += 1;
+            self.next_episode_us = now_us + self.rng.random_range(EPISODE_US);
+        }
+        command
+    }
+
+    fn perform(&mut self, step: Step, state: &State) -> Option<Command> {
+        let volume = *commands::volumes(state).choose(&mut self.rng)?;
+        let mut choose = |target| match target {
+            Target::Primary => volume.home.map(|home| home.node),
+            Target::Copy => volume.copies.choose(&mut self.rng).map(|copy| copy.node),
+            Target::Any => state.nodes.keys().copied().choose(&mut self.rng),
+        };
+        match step {
+            Step::Isolate => {
+                let blow = self.blows.get(&choose(Target::Primary)?)?;
+                let length_us = self.rng.random_range(OUTAGE_US);
+                blow.fall(Stroke { harm: Harm::CutOff, situation: "primary-isolated", length_us });
+                None
+            }
+            Step::Damage(target) => {
+                // Damage between the verification of a copy and its first use would be undetectable.
+                let node = choose(target).filter(|node| is_steady(state) && state.good_nodes(volume).contains(node))?;
+                self.vaults.inject_damage(state, volume, node, self.rng.random_bool(0.3));
+                None
+            }
+            Step::Cordon(target) => Some(commands::cordon(choose(target)?)),
+            Step::Dedicate(target, tenant) => Some(commands::dedicate(choose(target)?, Some(tenant))),
+            Step::Update => commands::update(state),
+            Step::Snapshot => Some(commands::snapshot(self.episodes)),
+            Step::Stop => commands::set_desired(state, Desired::Stopped),
+            Step::Restore => Some(commands::restore(self.episodes)),
+            Step::Wait => None,
+        }
+    }
+}
+
+/// The workload. Clones share its state.
+#[derive(Debug, Clone)]
+pub struct Database(Arc<Mutex<Workload>>);
+
+impl Database {
+    /// The workload of the run with this seed.
+    pub fn new(seed: u64, vaults: Vaults, budget: Budget) -> Self {
+        let mut rng = random::stream(seed, "database", &[]);
+        let layout = Layout { is_service: rng.random(), copies: rng.random_range(1..=2) };
+        let (steps, blows, machines) = Default::default();
+        let workload =
+            Workload { rng, layout, vaults, budget, steps, episodes: 0, next_episode_us: 0, blows, machines, index: 0 };
+        Database(Arc::new(Mutex::new(workload)))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Workload> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs on one node until its daemon exits.
+    pub async fn work(&self, boot: &Boot, ledger: &Ledger, roster: &Roster) {
+        self.lock().blows.insert(ledger.node(), boot.blow.clone());
+        tokio::join!(self.observe(boot, ledger), self.operate(boot, ledger, roster));
+    }
+
+    /// Checks each state that this node is the first to reach.
+    async fn observe(&self, boot: &Boot, ledger: &Ledger) {
+        let mut changes = ledger.changed();
+        while changes.changed().await.is_ok() {
+            let mut workload = self.lock();
+            if ledger.read(|state| state.settings.index) <= workload.index || !is_whole(ledger) {
+                continue;
+            }
+            let violation = ledger.read(|state| {
+                workload.index = state.settings.index;
+                workload.machines.extend(commands::machines(state).map(|machine| machine.id));
+                workload.vaults.observe(state, &commands::volumes(state))
+            });
+            violation.into_iter().for_each(|violation| boot.recorder.violation(&violation));
+        }
+    }
+
+    async fn operate(&self, boot: &Boot, ledger: &Ledger, roster: &Roster) {
+        loop {
+            tokio::time::sleep(STEP_INTERVAL).await;
+            if ledger.status().leader != Some(ledger.node()) {
+                continue;
+            }
+            let Some(command) = ledger.read(|state| self.lock().next_command(boot, state)) else { continue };
+            let verb = command.verb();
+            let result = ledger.write(Actor::fabric(ledger.node()), None, command).await.map(|applied| applied.index);
+            boot.recorder.event(format_args!("database {verb}: {result:?}"));
+            if result.is_ok() {
+                roster.reached(&format!("database-{verb}"));
+            }
+        }
+    }
+
+    /// Lets the database write, if it is among the running machines. Describes a violation of write order.
+    pub fn write(&self, running: &[(HostId, Running)], roster: &Roster) -> Option<String> {
+        let workload = self.lock();
+        let (host, _) = running.iter().find(|(_, machine)| workload.machines.contains(&machine.id))?;
+        workload.vaults.write(roster.node(*host)?)
+    }
+}

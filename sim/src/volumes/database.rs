@@ -1,0 +1,155 @@
+//! Writes to the database's volumes, damages them, and checks invariants I11 and I12 against their content.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use fabric::ids::{NodeId, VolumeId};
+use fabric::model::{Name, VolumeRecord};
+use raft_store::state::State;
+
+use super::{AllVolumes, Damage, GIVEN_BITS, StoredVolume, Vaults};
+use crate::invariants::good_copies::GoodCopies;
+use crate::invariants::write_order;
+
+/// The number of recent changes that a violation includes.
+const HISTORY_MAX: usize = 24;
+
+/// The observer's state. The lower bits of these volumes' content are the sequence number of the last write.
+#[derive(Debug, Default)]
+pub(super) struct Observer {
+    volumes: BTreeMap<VolumeId, (VolumeRecord, GoodCopies)>,
+    sequence: u64,
+    history: VecDeque<String>,
+    /// Only the first violation is reported, since later ones follow from it.
+    has_failed: bool,
+}
+
+impl Observer {
+    /// The tenant of an observed volume.
+    pub fn tenant_of(&self, volume: VolumeId) -> Option<&Name> {
+        self.volumes.get(&volume).map(|(record, _)| &record.tenant)
+    }
+
+    pub fn covers(&self, volume: VolumeId) -> bool {
+        self.volumes.contains_key(&volume)
+    }
+
+    fn log(&mut self, change: String) {
+        if self.history.len() == HISTORY_MAX {
+            self.history.pop_front();
+        }
+        self.history.push_back(format!("after write {}: {change}", self.sequence));
+    }
+}
+
+fn sequence_of(stored: &StoredVolume) -> u64 {
+    stored.content % (1 << GIVEN_BITS)
+}
+
+fn summary(volume: &VolumeRecord) -> String {
+    let primary = volume.home.map(|home| {
+        let (node, epoch, begins, from) = (home.node.short(), home.epoch, home.begins, home.from);
+        let status = if home.settled { "settled".to_owned() } else { format!("begins {begins:?} from {from:?}") };
+        format!("on {node} in epoch {epoch}, {status}{}", if home.lost { ", lost" } else { "" })
+    });
+    let copies: Vec<_> = volume.copies.iter().map(|copy| (copy.node, copy.epoch)).collect();
+    let damage = if volume.damage().is_some() { ", damaged" } else { "" };
+    format!("entry {}: {} {}{damage}, copies {copies:?}", volume.revision, volume.name, primary.unwrap_or_default())
+}
+
+impl AllVolumes {
+    fn stored(&self, node: NodeId, volume: VolumeId) -> Option<&StoredVolume> {
+        self.disks.get(&node)?.get(&volume)
+    }
+
+    /// A lost disk counts until its node is removed, because the cluster cannot tell it from an outage.
+    fn good_nodes(&self, state: &State, volume: &VolumeRecord) -> BTreeSet<NodeId> {
+        let mut nodes = state.good_nodes(volume);
+        nodes.retain(|node| self.stored(*node, volume.id).is_some_and(|stored| stored.damage.is_none()));
+        nodes
+    }
+
+    fn report(&mut self, violation: Option<String>) -> Option<String> {
+        let violation = violation.filter(|_| !self.observer.has_failed)?;
+        self.observer.has_failed = true;
+        Some(format!("{violation}{}", self.explain()))
+    }
+
+    fn explain(&self) -> String {
+        let mut lines: Vec<String> = self.observer.history.iter().cloned().collect();
+        for node in self.disks.keys().filter(|node| !self.lost.contains(node)) {
+            for (volume, _) in self.observer.volumes.values() {
+                let Some(stored @ StoredVolume { epoch, damage, .. }) = self.stored(*node, volume.id) else { continue };
+                let (node, name, write) = (node.short(), &volume.name, sequence_of(stored));
+                lines.push(format!("disk of {node}: {name} in epoch {epoch}, write {write}, damage {damage:?}"));
+            }
+        }
+        lines.iter().flat_map(|line| ["\n      ", line]).collect()
+    }
+}
+
+impl Vaults {
+    /// Checks I12 for the database's volumes in the newest state of the ledger.
+    pub fn observe(&self, state: &State, volumes: &[&VolumeRecord]) -> Option<String> {
+        let (mut all, mut violation) = (self.hold(), None);
+        for &volume in volumes {
+            let good = all.good_nodes(state, volume);
+            let entry = all.observer.volumes.entry(volume.id);
+            let (record, copies) = entry.or_insert_with(|| (volume.clone(), GoodCopies::default()));
+            violation = violation.or(copies.check(volume, good, |node| state.nodes.contains_key(&node)));
+            if record.revision != volume.revision {
+                *record = volume.clone();
+                all.observer.log(summary(volume));
+            }
+        }
+        all.report(violation)
+    }
+
+    /// Checks I11 on the node that runs the database, and writes the next sequence number there.
+    pub fn write(&self, node: NodeId) -> Option<String> {
+        let all = &mut *self.hold();
+        let found = all.observer.volumes.keys().map(|volume| all.stored(node, *volume).map_or(0, sequence_of));
+        let found: Vec<u64> = found.collect();
+        if found.first() != Some(&all.observer.sequence) {
+            all.observer.log(format!("the database resumes on {} from writes {found:?}", node.short()));
+            all.reach("database-rolled-back");
+        }
+        let violation = all.report(write_order::check(&found));
+        all.observer.sequence += 1;
+        for volume in all.observer.volumes.keys() {
+            if let Some(stored) = all.disks.get_mut(&node).and_then(|disk| disk.get_mut(volume)) {
+                stored.content = stored.made() << GIVEN_BITS | all.observer.sequence;
+            }
+        }
+        violation
+    }
+
+    /// The nodes whose disks exist and have good copies of all the database's volumes.
+    pub fn intact_nodes(&self, state: &State) -> BTreeSet<NodeId> {
+        let all = self.hold();
+        let each = all.observer.volumes.values().map(|(volume, _)| all.good_nodes(state, volume));
+        &each.reduce(|common, nodes| &common & &nodes).unwrap_or_default() - &all.lost
+    }
+
+    /// Truncates or corrupts a volume on a node, provided that another node is intact. Corruption of a primary counts as
+    /// detected: the block comparison that finds it is not simulated.
+    pub fn inject_damage(&self, state: &State, volume: &VolumeRecord, node: NodeId, truncates: bool) {
+        if self.intact_nodes(state).iter().all(|other| *other == node) {
+            return;
+        }
+        let is_primary = volume.home.is_some_and(|home| home.node == node);
+        let damage = match (truncates, is_primary) {
+            (true, _) => Damage::CutOff,
+            (false, true) => Damage::Detected,
+            (false, false) => Damage::Changed,
+        };
+        let mut all = self.hold();
+        all.damage(node, volume.id, Some(damage));
+        all.reach(if is_primary { "primaries-damaged" } else { "copies-damaged" });
+        all.observer.log(format!("damage {damage:?} to {} on {}", volume.name, node.short()));
+    }
+
+    /// The recent changes of the database's volumes and their content on each disk, as indented lines.
+    pub fn explain(&self) -> String {
+        self.hold().explain()
+    }
+}

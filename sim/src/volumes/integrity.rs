@@ -1,0 +1,39 @@
+//! The checks by which a simulated store refuses damaged and mounted volumes, as the real one does.
+
+use std::sync::Arc;
+
+use fabric::ids::VolumeId;
+use smartnode_storage::volumes::{self, VolumeError};
+
+use super::{Damage, FakeVolumes};
+
+impl FakeVolumes {
+    pub(super) fn known_damage(&self, volume: VolumeId) -> Option<volumes::Damage> {
+        let (reason, is_mountable) = match self.vaults.hold().disks.get(&self.me)?.get(&volume)?.damage? {
+            Damage::CutOff => ("the image is truncated", false),
+            Damage::Detected => ("checksum mismatch", true),
+            Damage::Changed => return None,
+        };
+        Some(volumes::Damage { reason: reason.to_owned(), is_mountable })
+    }
+
+    pub(super) fn check_intact(&self, volume: VolumeId) -> Result<(), VolumeError> {
+        self.known_damage(volume).map_or(Ok(()), |damage| Err(VolumeError::Damaged(damage.reason)))
+    }
+
+    pub(super) fn verify_copy(&self, volume: VolumeId) -> Result<(), VolumeError> {
+        if self.lying(volume).damage == Some(Damage::Changed) {
+            let mut all = self.vaults.hold();
+            all.damage(self.me, volume, Some(Damage::Detected));
+            all.reach("copies-rejected");
+        }
+        self.check_intact(volume)
+    }
+
+    /// Mounts are tracked only for the database, since other machines do not write after they start.
+    pub(super) fn check_unmounted(&self, volume: VolumeId) -> Result<(), VolumeError> {
+        let Some(tenant) = self.vaults.hold().observer.tenant_of(volume).cloned() else { return Ok(()) };
+        let is_mounted = Arc::strong_count(&self.attached) > 1 || self.machines.has_machine_up(&tenant);
+        if is_mounted { Err(VolumeError::InUse) } else { Ok(()) }
+    }
+}
