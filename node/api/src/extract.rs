@@ -351,7 +351,18 @@ fn without_points(value: &mut Value) {
 /// When the value does not fit the type.
 pub fn read_value<T: DeserializeOwned>(mut value: Value) -> Result<T, serde_json::Error> {
     without_points(&mut value);
-    serde_json::from_value(value)
+    from_value(&value)
+}
+
+/// Like [`serde_json::from_value`], but through text, so that the binary has only one deserializer for each type.
+fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, serde_json::Error> {
+    serde_json::from_slice(value.to_string().as_bytes()).map_err(without_position)
+}
+
+/// Removes a position that refers to text which the client did not send.
+fn without_position(error: serde_json::Error) -> serde_json::Error {
+    let message = error.to_string();
+    serde::de::Error::custom(message.rsplit_once(" at line ").map_or(message.as_str(), |(cause, _)| cause))
 }
 
 /// The same for a body that brings files.
@@ -378,7 +389,7 @@ fn read<T: DeserializeOwned>(text: &[u8]) -> Result<T, serde_json::Error> {
         let mut meant = typed.clone();
         without_points(&mut meant);
         // The first error has the line and column.
-        if meant == typed { Err(error) } else { serde_json::from_value(meant) }
+        if meant == typed { Err(error) } else { from_value(&meant) }
     })
 }
 

@@ -1,4 +1,4 @@
-//! The files of the web console, which are part of the program. They are plain modules, and no step builds them.
+//! The files of the web console, which are part of the program. They are plain modules, without a bundler.
 //!
 //! The console is a client of the admin API like any other: nothing here knows the cluster. `page/app.js` joins the browser
 //! with the views, which are functions from what the page knows to a tree.
@@ -12,28 +12,35 @@ use axum::http::{HeaderMap, Response, StatusCode};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
+/// A file as the build script compressed it.
+macro_rules! compressed {
+    ($name:literal) => {
+        include_bytes!(concat!(env!("OUT_DIR"), "/", $name, ".gz"))
+    };
+}
+
 macro_rules! files {
-    ($($name:literal)*) => { &[$(($name, include_str!(concat!("../page/", $name)))),*] };
+    ($($name:literal)*) => { &[$(($name, compressed!($name))),*] };
 }
 
 /// The modules that the first view loads.
-const MODULES: &[(&str, &str)] = files!(
+const MODULES: &[(&str, &[u8])] = files!(
     "alarms.js" "api.js" "app.js" "apps.js" "dom.js" "domains.js" "events.js" "files.js" "form.js" "frame.js" "images.js"
     "live.js" "log.js" "machine.js" "machines.js" "networks.js" "nodes.js" "overview.js" "palette.js" "parts.js" "people.js"
     "plots.js" "projects.js" "search.js" "secrets.js" "send.js" "services.js" "spec.js" "state.js" "usage.js"
     "volumes.js" "words.js"
 );
 /// Its other files.
-const LOOKS: &[(&str, &str)] = files!("icon.svg" "style.css");
+const LOOKS: &[(&str, &[u8])] = files!("icon.svg" "style.css");
 /// The files of terminal and screen. xterm.js is version 6.0.0, and its addon 0.11.0.
-const TERMINAL: &[(&str, &str)] = &[
-    ("terminal.html", include_str!("../page/terminal.html")),
-    ("terminal.js", include_str!("../page/terminal.js")),
-    ("screen.html", include_str!("../page/screen.html")),
-    ("screen.js", include_str!("../page/screen.js")),
-    ("xterm.css", include_str!("../../../third_party/xterm/xterm.css")),
-    ("xterm.js", include_str!("../../../third_party/xterm/xterm.mjs")),
-    ("xterm-fit.js", include_str!("../../../third_party/xterm/addon-fit.mjs")),
+const TERMINAL: &[(&str, &[u8])] = &[
+    ("terminal.html", compressed!("terminal.html")),
+    ("terminal.js", compressed!("terminal.js")),
+    ("screen.html", compressed!("screen.html")),
+    ("screen.js", compressed!("screen.js")),
+    ("xterm.css", compressed!("xterm.css")),
+    ("xterm.js", compressed!("xterm.mjs")),
+    ("xterm-fit.js", compressed!("addon-fit.mjs")),
 ];
 
 /// A page loads and asks nothing but its own origin, makes no markup of text, and is in no other page's frame.
@@ -69,8 +76,12 @@ impl File {
     }
 }
 
-fn below((name, text): &(&str, &'static str)) -> File {
-    File::new(format!("/console/{name}"), text)
+fn decompress(bytes: &[u8]) -> String {
+    std::io::read_to_string(flate2::bufread::GzDecoder::new(bytes)).expect("the build script compressed text")
+}
+
+fn below((name, bytes): &(&str, &[u8])) -> File {
+    File::new(format!("/console/{name}"), decompress(bytes).leak())
 }
 
 /// The files of the first view. The page names all modules, so that a browser need not find one after the other.

@@ -27,9 +27,9 @@ impl Resolver for Beside {
 /// Runs a module that throws when something is wrong.
 fn run(test: &str) {
     let runtime = Runtime::new().unwrap();
-    let helpers = [("samples.js", include_str!("../tests/samples.js"))];
-    let add = |loader: BuiltinLoader, (name, text): &(&str, &str)| loader.with_module(*name, *text);
-    let loader = MODULES.iter().chain(&helpers).fold(BuiltinLoader::default(), add);
+    let samples = BuiltinLoader::default().with_module("samples.js", include_str!("../tests/samples.js"));
+    let add = |loader: BuiltinLoader, (name, bytes): &(&str, &[u8])| loader.with_module(*name, decompress(bytes));
+    let loader = MODULES.iter().fold(samples, add);
     runtime.set_loader(Beside, loader.with_module("api.json", format!("export default {API}")));
     runtime.set_max_stack_size(1 << 20);
     Context::full(&runtime).unwrap().with(|context| {
@@ -59,8 +59,8 @@ fn what_people_type_is_read_and_what_they_copy_is_quoted() {
 fn the_first_view_is_small_and_has_every_module_that_it_imports() {
     let bytes: usize = FIRST.iter().map(|file| file.packed.len()).sum();
     assert!(bytes <= FIRST_VIEW_BYTES_MAX, "{bytes}");
-    for (name, text) in MODULES {
-        for imported in text.split("from './").skip(1).filter_map(|rest| rest.split('\'').next()) {
+    for (name, bytes) in MODULES {
+        for imported in decompress(bytes).split("from './").skip(1).filter_map(|rest| rest.split('\'').next()) {
             assert!(MODULES.iter().any(|(name, _)| *name == imported), "{name} imports {imported}");
         }
     }
