@@ -49,7 +49,7 @@ export function move({ machine, from, to, reason, predicted_outage_ms: outage, c
 // The sentences of a plan for a project or an app.
 export const plan = ({ changes = [], losses = [], remarks = [], notes = [] }) => [
   changes.filter((c) => c.action !== 'keep').map((c) => line('', `${capital(c.action)} ${c.kind} ${c.name}`, c.fields?.length > 0 && note(` ${c.fields.join(', ')}`))),
-  changes.every((c) => c.action === 'keep') && line('', 'Everything is as planned already'),
+  changes.every((c) => c.action === 'keep') && line('', notes.length ? 'No changes will be applied' : 'Everything is as planned already'),
   losses.map((text) => line('bad', text)), [...remarks, ...notes].map((text) => line('warn', text))];
 export const sentences = (...texts) => texts.flat().filter(Boolean).map((text) => line('', text));
 export const warning = (text) => line('warn', text);

@@ -21,6 +21,7 @@ export function usage(asked) {
     acts: [h('select', { 'aria-label': 'Month', onchange: (e) => io.go(href(['usage', e.target.value])) }, months.map((it) => h('option', { value: it, selected: it === month }, it))),
       action('Print', '', () => io.print()), budget && opens('No budget', 'admin', ['budget-delete']), opens('Budget', 'admin', ['budget-set'])] },
   !report ? missing(path) : [report.partial && answer('unknown', 'A node does not answer, so its last hours may be missing.'),
+    report.missing_hours > 0 && answer('warn', `Usage is missing for about ${report.missing_hours} h: the cluster was restored from a backup.`),
     section(priced ? `Total: ${money(report.cost_micros)}` : 'No prices', null, !parts.length && h('p.soft', 'Nothing was used.'),
       parts.map((lines) => table('Usage', ['Of', 'Tenant', 'Meter', '#Quantity', 'Unit', priced && '#Price', priced && '#Cost'], lines,
         (l) => [`${l.kind} ${l.name}`, l.tenant, l.meter, l.quantity.toFixed(4), l.unit, String(l.price_micros / 1e6), money(l.cost_micros)])), command(bare('--tenant', S.tenant, 'usage', '--month', month, '-o', 'csv'))),

@@ -1,7 +1,7 @@
 // Volumes: where their content is, how old each copy is, and the ways back.
 import { S, T, cli, get, items, one, seesCluster, unreached } from './state.js';
 import { h, acts, age, answer, command, joined, listing, mark, meter, missing, note, onNode, opens, page, section, state, table, to, worstFirst } from './parts.js';
-import { sentences, simple } from './form.js';
+import { sentences, simple, warning } from './form.js';
 import { bytes, exact, many, named, sentence, size, span, whole } from './words.js';
 
 // A logarithmic axis, from now to 30 days ago: seconds matter for copies, days for backups.
@@ -13,6 +13,7 @@ const keptPath = () => `v1/kept-volumes?tenant=${encodeURIComponent(S.tenant)}`;
 
 function volumeState(v) {
   if (v.lost) return ['bad', 'lost'];
+  if (v.damage) return ['bad', 'damaged'];
   if (unreached().has(v.node)) return ['unknown', 'not reached'];
   return v.problem ? ['warn', 'not well'] : v.machines.length ? ['ok', 'in use'] : ['off', 'unused'];
 }
@@ -40,16 +41,35 @@ function kept(only) {
     (k) => [k.volume, age(k.as_of_ms, ' ago'), k.reason, age(k.until_ms), acts(opens('Restore', 'member', ['kept-restore', k.id]))]));
 }
 
+/**
+ * @param {string} name The damaged volume.
+ * @param {{reason: string, mountable: boolean}} damage
+ */
+function damageNotice(name, damage) {
+  return [answer('bad', `This volume is damaged: ${damage.reason}. Copies are not updated until it is repaired.`),
+    acts(opens('Resume from copy', 'member', ['volume-repair', name]), damage.mountable && opens('Accept damage', 'member', ['volume-accept-damage', name]))];
+}
+
+/** @param {string} name The volume to resume from a copy. */
+function repairCost(name) {
+  const v = get(one('volumes', name), 2e3);
+  if (!v?.damage) return null;
+  const { rolled_back: others, uncopied } = v.damage, copy = newest(v);
+  return [warning(`Resuming from the copy${copy ? ` (synced ${span(S.now - copy.as_of_ms)} ago)` : ''} rolls back all later writes to ${[name, ...others].join(', ')}`),
+    ...sentences(uncopied.length > 0 && `Volumes without a copy keep newer, possibly inconsistent data: ${uncopied.join(', ')}`,
+      v.machines.length > 0 && "The placement group moves to the copy's node, and its running machines restart")];
+}
+
 function volume(name) {
   const v = get(one('volumes', name), 2e3), snapshots = (items(T('volumes')) || []).filter((s) => s.snapshot_of === name).sort((a, b) => b.created_ms - a.created_ms);
   if (!v) return page(name, { up: ['volumes'] }, missing(one('volumes', name)));
   const isOwn = !v.nfs && !v.host_path, where = isOwn ? `${v.used_bytes == null ? '' : `${bytes(v.used_bytes)} of `}${bytes(v.size_bytes)}` : v.nfs || v.host_path;
   return page(name, { up: ['volumes'], mood: volumeState(v), sub: [where, onNode(v.node, ' on '), v.machines.length > 0 && [', used by ', joined(v.machines.slice(0, 10).map((m) => to('machines', m)))]],
     acts: [isOwn && opens('Snapshot', 'member', ['snapshot-create', name]), opens('Delete', 'member', ['volume-delete', name]), isOwn && opens('Size and copies', 'member', ['volume-change', name], 'main')] },
-  v.problem && answer('warn', sentence(v.problem)), ifItFails(v), isOwn && [section('How far back, and from where', null, lanes(v, snapshots)),
-    section('Snapshots', null, snapshots.length ? table('Snapshots', ['Snapshot', 'Made', ''], snapshots, (s) => [s.name, age(s.created_ms, ' ago'),
-      acts(opens('Restore', 'member', ['snapshot-restore', name, s.name]), opens('Delete', 'member', ['snapshot-delete', name, s.name]))]) : h('p.soft', 'None. One helps before an upgrade.')),
-    section('Backups', null, h('p.soft', v.backups ? `To ${v.backups.to}. ` : 'None are scheduled. ', 'They are made and restored on the command line, since their key stays with you.'), command(cli('volume', 'backup', '--help')))], kept(name));
+  v.damage ? damageNotice(name, v.damage) : v.problem && answer('warn', sentence(v.problem)), ifItFails(v), isOwn && [section('How far back, and from where', null, lanes(v, snapshots)),
+    section('Snapshots', null, snapshots.length ? table('Snapshots', ['Snapshot', 'Made', ''], snapshots, (s) => [[s.name, s.snapshot_group && note(` group: ${s.snapshot_group.join(', ')}`)], age(s.created_ms, ' ago'),
+      acts(opens('Restore', 'member', [s.snapshot_group ? 'snapshot-restore-group' : 'snapshot-restore', name, s.name]), opens('Delete', 'member', ['snapshot-delete', name, s.name]))]) : h('p.soft', 'None. One helps before an upgrade.')),
+    section('Backups', null, h('p.soft', v.backups ? `To ${v.backups.to}${v.backup_group ? ', with all volumes of its placement group' : ''}. ` : 'None are scheduled. ', 'They are made and restored on the command line, since their key stays with you.'), command(cli('volume', 'backup', '--help')))], kept(name));
 }
 
 export function volumes(name) {
@@ -60,6 +80,12 @@ export function volumes(name) {
     heads: ['Volume', 'State', 'Full', '#Size', seesCluster() && 'Node', 'Newest copy', 'Last backup', '~Used by'],
     row: (v) => [to('volumes', v.name), state(...volumeState(v)), v.size_bytes > 0 && meter('', v.used_bytes, v.size_bytes), v.size_bytes > 0 && bytes(v.size_bytes), onNode(v.node),
       age(newest(v)?.as_of_ms, ' old') || note('none'), age(v.backups?.last_ms, ' ago') || note('none'), joined(v.machines.slice(0, 3).map((m) => to('machines', m)))] }, kept());
+}
+
+/** @param {string} name The volume or snapshot to delete. */
+function deletionCost(name) {
+  const forecast = get(one('volumes', name), 2e3)?.on_delete;
+  return forecast && (forecast.restorable ? sentences(forecast.message) : warning(forecast.message));
 }
 
 const sizeField = { id: 'size', label: 'Size', needed: true, help: 'A volume grows while in use, and does not shrink' };
@@ -76,12 +102,27 @@ export const forms = {
       fields: [{ ...sizeField, now: exact(had.size_bytes) }, { ...copiesField, now: String(had.copies_wanted) }],
       request: (v, changed) => ['PATCH', one('volumes', name), Object.assign({}, ...changed.map((f) => parts[f.id](v[f.id])[0]))], line: (v, changed) => changed.map((f) => parts[f.id](v[f.id])[1]).join(' && ') };
   },
-  'volume-delete': (name) => simple(`Delete ${name}`, ['volumes'], 'member', ['DELETE', one('volumes', name)], cli('volume', 'delete', name), { confirm: name }),
-  'snapshot-create': (of) => ({ title: `Snapshot of ${of}`, up: ['volumes', of], button: 'Take the snapshot', fields: [{ id: 'name', label: 'Name', needed: true }],
-    request: (v) => ['POST', T('volumes'), { name: named(v.name), of, snapshot: true }], line: (v) => cli('snapshot', 'create', of, v.name) }),
+  'volume-repair': (name) => simple(`Resume ${name} from a copy`, ['volumes', name], 'member', ['POST', one('volumes', name, '/repair'), {}], cli('volume', 'repair', name),
+    { confirm: name, says: () => repairCost(name) }),
+  'volume-accept-damage': (name) => simple(`Accept the damage to ${name}`, ['volumes', name], 'member', ['POST', one('volumes', name, '/repair'), { accept_damage: true }],
+    cli('volume', 'repair', name, '--accept-damage'), { confirm: name, says: () => warning(`The damaged content of ${name} will overwrite its good copies`) }),
+  'volume-delete': (name) => simple(`Delete ${name}`, ['volumes'], 'member', ['DELETE', one('volumes', name)], cli('volume', 'delete', name),
+    { confirm: name, says: () => deletionCost(name) }),
+  'snapshot-create': (of) => ({ title: `Snapshot of ${of}`, up: ['volumes', of], button: 'Take the snapshot', fields: [{ id: 'name', label: 'Name', needed: true },
+    { id: 'group', label: 'Whole placement group', check: true, help: 'Snapshots all volumes of the group at one instant, except host folders and NFS' }],
+    request: (v) => ['POST', T('volumes'), { name: named(v.name), of, snapshot: true, ...(v.group && { group: true }) }], line: (v) => cli('snapshot', 'create', of, v.name, !!v.group && '--group') }),
+  /** @param {string} of @param {string} snapshot */
+  'snapshot-restore-group'(of, snapshot) {
+    const affected = items(T('volumes'))?.filter((s) => s.snapshot_group?.includes(snapshot)).map((s) => s.snapshot_of);
+    return affected && { title: `Restore ${snapshot}`, up: ['volumes', of], button: 'Restore', confirm: of,
+      fields: [{ id: 'single', label: `Only ${of}`, check: true, help: 'The other volumes keep their newer data, which can break a database' }],
+      intro: `Restoring permanently discards all later writes to ${affected.join(', ')}.`,
+      request: (v) => ['POST', one('volumes', of, '/restore'), { snapshot, group: !v.single }], line: (v) => cli('snapshot', 'restore', snapshot, v.single ? '--group=false' : '--group') };
+  },
   'snapshot-restore': (of, snapshot) => simple(`Restore ${snapshot}`, ['volumes', of], 'member', ['POST', one('volumes', of, '/restore'), { snapshot }], cli('snapshot', 'restore', snapshot),
-    { confirm: of, says: () => sentences(`${of} gets the content of ${snapshot}`) }),
-  'snapshot-delete': (of, name) => simple(`Delete ${name}`, ['volumes', of], 'member', ['DELETE', one('volumes', name)], cli('snapshot', 'delete', name), { confirm: name }),
+    { confirm: of, says: () => warning(`Restoring ${snapshot} permanently discards all later writes to ${of} and its copies`) }),
+  'snapshot-delete': (of, name) => simple(`Delete ${name}`, ['volumes', of], 'member', ['DELETE', one('volumes', name)], cli('snapshot', 'delete', name),
+    { confirm: name, says: () => deletionCost(name) }),
   'kept-restore': (id) => ({ title: 'Restore an old content', up: ['volumes'], button: (v) => (v.to ? `Make ${v.to} of it` : 'Give it back to its volume'),
     fields: [{ id: 'to', label: 'As a new volume', help: 'Without a name its own volume gets it, whose present content is kept instead' }],
     request: (v) => ['POST', `v1/kept-volumes/${encodeURIComponent(id)}/restore`, v.to ? { to: named(v.to) } : {}], line: (v) => cli('volume', 'kept', 'restore', id, !!v.to && ['--to', v.to]) }),
