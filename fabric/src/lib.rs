@@ -4,6 +4,7 @@
 //! it (the one exception is quinn's UDP socket trait, which is the packet seam).
 
 pub mod codes;
+pub mod disk_image;
 pub mod events;
 pub mod extension;
 pub mod gossip;

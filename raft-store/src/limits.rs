@@ -34,7 +34,8 @@ pub const BACK_OFF_MAX: Duration = Duration::from_secs(3600);
 ///   its own; tenants have members, and the admin API has tokens; machines have host
 ///   names of their own, larger files, and lack variables of their images; the ledger keeps projects, and orders that
 ///   change projects and apps; machines may run the program of their node; tenants have walls, and own domains
-/// - 5: version 0.5; entries are applied as at level 4
+/// - 5: cluster time can be corrected; the volumes of a group are copied and snapshotted together; the ledger records volume
+///   damage and origins; copies outlast restores and deletions; updates check that a replacement can be placed
 pub const FEATURE_LEVEL: u32 = 5;
 /// The feature level from which on machines of a service that finish their requests do not hold up the next ones.
 pub const SET_ASIDE_LEVEL: u32 = 4;

@@ -281,6 +281,14 @@ struct Receiving {
     data: SnapshotData,
 }
 
+/// The result of an append.
+pub(crate) struct Appended {
+    pub(crate) response: Vec<u8>,
+    pub(crate) from_leader: bool,
+    /// The sender's commit index. None until it has committed an entry of its own term, since the index may be too low.
+    pub(crate) committed: Option<u64>,
+}
+
 /// Serves Raft's messages to this node.
 pub(crate) struct Server {
     raft: Raft,
@@ -342,15 +350,16 @@ impl Server {
     }
 
     /// Appends; the answer also says whether `peer` was heard as the leader.
-    pub(crate) async fn append(&self, peer: Peer, body: &[u8]) -> Result<(Vec<u8>, bool), Refusal> {
+    pub(crate) async fn append(&self, peer: Peer, body: &[u8]) -> Result<Appended, Refusal> {
         let mut request: AppendV1 = wire::decode(body).map_err(|error| refuse("invalid", error))?;
         self.check_member(peer, request.vote.node)?;
         self.open(peer, &mut request)?;
+        let committed = request.committed.filter(|id| id.term == request.vote.term).map(|id| id.index);
         let request = AppendEntriesRequest::try_from(request).map_err(|error| refuse("invalid", error))?;
         let answer = self.raft.append_entries(request).await.map_err(|error| self.halted(error))?;
         let answer = AppendAnswerV1::from(answer);
-        let led = !matches!(answer, AppendAnswerV1::HigherVote(_));
-        Ok((wire::encode(&answer), led))
+        let from_leader = !matches!(answer, AppendAnswerV1::HigherVote(_));
+        Ok(Appended { response: wire::encode(&answer), from_leader, committed })
     }
 
     /// Votes or, for a pre-vote, answers how it would vote.

@@ -18,7 +18,7 @@ use crate::command::{AcmeAccount, SecretKey};
 use crate::state::{
     AbsenceRecord, ApiTokenRecord, AuditEntry, BillLineV1, CaRecord, CertificateRecord, ClosedUsageV1,
     DeploymentRecord, DomainRecord, FormerNodeRecord, HeirV1, IdempotencyRecord, LastBatchV1, MemberRecord, Metering,
-    PlacedRecord, PolicyRecord, SecretRecord, Settings, State, TokenRecord, TroubleRecord, WallRecord,
+    PlacedRecord, PolicyRecord, SecretRecord, Settings, State, TokenRecord, TroubleRecord, VolumeOrigin, WallRecord,
 };
 
 /// The last record of a snapshot.
@@ -157,6 +157,7 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         troubles,
         members,
         api_tokens,
+        volume_origins,
         deployments,
         walls,
         policies,
@@ -187,6 +188,7 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         .chain(frames(members.values()))
         .chain(frames(api_tokens.values()))
         .chain(frames(deployments.values().map(|record| &**record)))
+        .chain(frames(volume_origins.values().map(|record| &**record)))
         .chain(frames(walls.values()))
         .chain(frames(policies.values().map(|record| &**record)))
         .chain(bills(metering))
@@ -357,6 +359,7 @@ impl State {
             MemberRecord => |r| self.members.insert((r.tenant.clone(), r.name.clone()), r),
             ApiTokenRecord => |r| self.api_tokens.insert(r.id, r),
             DeploymentRecord => |r| self.deployments.insert(r.key.clone(), r.into()),
+            VolumeOrigin => |r| self.volume_origins.insert(r.volume, r.into()),
             WallRecord => |r| self.walls.insert(r.tenant.clone(), r),
             DomainRecord => |r| self.domains.insert(r.host.clone(), r),
             IdempotencyRecord => |r| self.keep_answer(r),

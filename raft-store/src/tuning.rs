@@ -101,11 +101,11 @@ pub(crate) const FULL_COPY_EVERY: Duration = Duration::from_millis(250);
 /// Largest copy that a spare accepts.
 pub(crate) const REPLICA_BYTES_MAX: u64 = 1 << 30;
 /// Shortest time between two notifications of watchers.
-pub(crate) const NEWS_PAUSE: Duration = Duration::from_millis(5);
-/// The pause grows by this much for each entry since the previous notification, up to [`NEWS_PAUSE_MAX`].
-pub(crate) const NEWS_PAUSE_PER_ENTRY: Duration = Duration::from_millis(1);
+pub(crate) const NOTIFY_PAUSE: Duration = Duration::from_millis(5);
+/// The pause grows by this much for each entry since the previous notification, up to [`NOTIFY_PAUSE_MAX`].
+pub(crate) const NOTIFY_PAUSE_PER_ENTRY: Duration = Duration::from_millis(1);
 /// The pause under a sustained load of more than 1,000 writes per second.
-pub(crate) const NEWS_PAUSE_MAX: Duration = Duration::from_millis(40);
+pub(crate) const NOTIFY_PAUSE_MAX: Duration = Duration::from_millis(40);
 /// A member that has not heard a leader for this long assumes that it is cut off.
 pub(crate) const CUT_OFF: Duration = Duration::from_secs(3);
 /// The leader checks the list of members at this interval.

@@ -62,6 +62,9 @@ const CLOCK: &str = r#"
 int clock_gettime(clockid_t clock, struct timespec *at) {
     long failed = syscall(SYS_clock_gettime, clock, at);
     const char *ahead = getenv("STORY_CLOCK_AHEAD_S");
+    // A path names a symbolic link whose target is the offset, which can change while the process runs.
+    char target[32] = "";
+    if (clock == CLOCK_REALTIME && ahead && *ahead == '/' && readlink(ahead, target, 31) > 0) ahead = target;
     if (failed == 0 && clock == CLOCK_REALTIME && ahead) at->tv_sec += atol(ahead);
     return (int)failed;
 }

@@ -109,6 +109,9 @@ fn check_hardware(spec: &MachineSpec) -> Result<(), Invalid> {
         let rule = "at least 128 MiB for a virtual machine";
         return Err(invalid("memory_bytes", human::bytes(spec.guest_memory_bytes()), rule));
     }
+    if it.has_subpaths() {
+        return Err(invalid("volumes", it.volumes.join(", "), "whole volumes: only containers can mount a subpath"));
+    }
     if it.disk().is_none() {
         return Err(invalid("volumes", it.volumes.join(", "), "a virtual machine needs one as its disk: NAME:/"));
     }

@@ -261,6 +261,7 @@ impl MachineOptions {
         match self {
             _ if *self == MachineOptions::default() => 1,
             _ if *self == known_first => 2,
+            _ if self.has_subpaths() => 5,
             _ if self.has_own_volumes() || self.engine || self.is_vm() => 4,
             _ if !self.hostname.is_empty() || !self.unset_env.is_empty() || has_many_bytes(&self.files) => 4,
             _ => 3,

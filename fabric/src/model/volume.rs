@@ -1,5 +1,6 @@
 //! Volumes: file systems that exist independently of the machines that use them.
 
+mod damage;
 mod outside;
 mod own;
 
@@ -17,6 +18,7 @@ use crate::human;
 use crate::ids::{NodeId, VolumeId};
 use crate::records;
 
+pub use damage::*;
 pub use outside::*;
 
 /// Size of a volume that is created because a machine's spec names it.
@@ -166,6 +168,25 @@ impl Extensible for VolumeRecordV1 {
 }
 
 impl VolumeRecordV1 {
+    /// The reported damage of the current primary content.
+    pub fn damage(&self) -> Option<&VolumeDamage> {
+        self.options.damage.as_ref().filter(|damage| self.home.is_some_and(|home| home.epoch == damage.epoch))
+    }
+
+    /// Like [`VolumeRecordV1::damage`], but content that the primary has lost counts too.
+    pub fn damage_or_loss(&self) -> Option<VolumeDamage> {
+        self.damage().cloned().or_else(|| {
+            let epoch = self.home.filter(|home| home.lost)?.epoch;
+            let reason = "data of the placement group is missing or damaged".to_owned();
+            Some(VolumeDamage { epoch, reason, is_mountable: false, repair: None })
+        })
+    }
+
+    /// The repair in progress.
+    pub fn repair(&self) -> Option<VolumeRepair> {
+        self.damage()?.repair
+    }
+
     /// A new volume without content, which is to have so many copies. The ledger assigns its revision.
     pub fn new(
         (id, tenant, name): (VolumeId, Name, Name),
@@ -203,11 +224,25 @@ pub struct VolumeMount {
     pub path: String,
     /// It can only be read.
     pub read_only: bool,
+    /// The directory of the volume to mount, written as a final `:subpath=a/b`. Empty for the whole volume.
+    pub subpath: String,
+}
+
+/// Separates the subpath from the rest of a mount.
+const SUBPATH: &str = ":subpath=";
+
+/// Whether a path is relative and normalized.
+fn is_subpath(path: &str) -> bool {
+    !path.contains(char::is_control) && path.split('/').all(|part| !matches!(part, "" | "." | ".."))
 }
 
 impl VolumeMount {
     /// Parses a mount; none when the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
+        let (text, subpath) = match text.split_once(SUBPATH) {
+            Some((_, subpath)) if !is_subpath(subpath) => return None,
+            split => split.unwrap_or((text, "")),
+        };
         let parts: Vec<&str> = text.split(':').collect();
         let (source, path, read_only) = match parts[..] {
             [source, path] | [source, path, "rw"] => (source, path, false),
@@ -217,8 +252,8 @@ impl VolumeMount {
         let is_source = source.parse::<Name>().is_ok() || own::is_own(source) || MountedFrom::parse(source).is_some();
         // All kinds of mounts accept the same paths.
         let is_place = TmpfsMount::parse(path).is_some() || (path == "/" && !read_only);
-        let is_good = is_source && is_place;
-        is_good.then(|| VolumeMount { source: source.to_owned(), path: path.to_owned(), read_only })
+        let is_good = is_source && is_place && (path != "/" || subpath.is_empty());
+        is_good.then(|| VolumeMount { source: source.into(), path: path.into(), read_only, subpath: subpath.into() })
     }
 
     /// Whether the volume is the machine's disk.
@@ -234,7 +269,8 @@ impl VolumeMount {
 
 impl std::fmt::Display for VolumeMount {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}:{}{}", self.source, self.path, if self.read_only { ":ro" } else { "" })
+        write!(f, "{}:{}{}", self.source, self.path, if self.read_only { ":ro" } else { "" })?;
+        if self.subpath.is_empty() { Ok(()) } else { write!(f, "{SUBPATH}{}", self.subpath) }
     }
 }
 
@@ -242,6 +278,11 @@ impl MachineOptions {
     /// The volumes that the machine uses.
     pub fn mounts(&self) -> impl Iterator<Item = VolumeMount> + '_ {
         self.volumes.iter().filter_map(|text| VolumeMount::parse(text))
+    }
+
+    /// Whether the machine mounts a directory inside a volume.
+    pub fn has_subpaths(&self) -> bool {
+        self.mounts().any(|mount| !mount.subpath.is_empty())
     }
 
     /// The volume that is the machine's disk, if there is one.

@@ -146,6 +146,7 @@ routes! {
     "/v1/tenants/{tenant}/volumes/{name}/backup" => post(volumes::back_up);
     "/v1/tenants/{tenant}/volumes/{name}/content" => post(volumes::import);
     "/v1/tenants/{tenant}/volumes/{name}/move" => post(kept::move_volume);
+    "/v1/tenants/{tenant}/volumes/{name}/repair" => post(volumes::repair);
     "/v1/tenants/{tenant}/volumes/{name}/restore" => post(volumes::restore);
     "/v1/tenants/{tenant}/volumes/{name}/schedule" => post(volumes::schedule);
     "/v1/tenants/{tenant}/vpn-clients" => get(reach::list_clients), post(reach::create_client);

@@ -164,8 +164,8 @@ impl NodeBackend {
     async fn is_cut_off(&self, age: Duration) -> bool {
         let ledger = &self.cluster.ledger;
         let _ = tokio::time::timeout(COPY_PATIENCE, ledger.refresh(age)).await;
-        // The age of the ledger does not tell that of such a copy.
-        self.staleness_ms() > REPLICA_AGE_MAX.as_millis() as u64 || ledger.refresh(REPLICA_AGE_MAX).await.is_err()
+        let state_age = ledger.state_age().unwrap_or_else(|| self.cluster.started.elapsed());
+        state_age > REPLICA_AGE_MAX || ledger.refresh(REPLICA_AGE_MAX).await.is_err()
     }
 
     /// The caller who holds a token of the ledger.
@@ -221,9 +221,11 @@ impl AccessBackend for NodeBackend {
     }
 
     async fn put_member(&self, write: &Write, tenant: &Name, name: &Name, role: AccessRole) -> Result<TenantMember> {
-        self.ask_access(write, AccessAsk::PutMember { tenant: tenant.clone(), name: name.clone(), role }).await?;
+        let outcome =
+            self.ask_access(write, AccessAsk::PutMember { tenant: tenant.clone(), name: name.clone(), role }).await?;
         let key = (tenant.clone(), name.clone());
-        let found = self.cluster.ledger.read(|state| state.members.get(&key).map(member_view));
+        let found = self.cluster.ledger.read(|state| state.members.get(&key).cloned());
+        let found = found.map(|record| member_view(&self.cluster.ledger.as_written(&outcome, record)));
         let created_ms = self.cluster.ledger.now_ms();
         // After a dry run there may be no such member, or one with another role.
         let new = TenantMember { name: name.to_string(), role: role.into(), created_ms, revision: 0 };

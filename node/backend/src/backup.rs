@@ -58,7 +58,7 @@ pub async fn make(
     let header = BackupHeader {
         cluster: cluster.id,
         readable_by: format!("{}.{}.0", level / 1_000, level % 1_000),
-        made_ms: cluster.now_ms(),
+        made_ms: cluster.ledger.now_ms(),
         node: cluster.name.clone(),
         epoch: state.settings.epoch,
         term: cluster.ledger.status().term,

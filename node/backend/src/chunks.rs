@@ -70,6 +70,8 @@ pub async fn sweep(backend: NodeBackend) {
     let Some(root) = backend.uploads_root() else { return };
     while backend.cluster.shutdown.run_until_cancelled(tokio::time::sleep(SWEEP)).await.is_some() {
         let kept = if backend.hosting.room.borrow().full { uploads::KEPT_WHEN_SHORT } else { uploads::KEPT };
+        // A wrong host clock makes files look older than they are.
+        let kept = kept + Duration::from_millis(backend.cluster.ledger.clock_skew_ms().unsigned_abs());
         let root = root.clone();
         let _ = blocking(move || uploads::sweep(&root, kept)).await;
     }

@@ -133,12 +133,9 @@ impl ClusterBackend for NodeBackend {
         let draining = (!cordoned).then_some(false);
         let patch = NodePatch { cordoned: Some(cordoned), draining, ..NodePatch::default() };
         let command = Command::UpdateNode { node, patch: Box::new(patch), expected_revision: write.if_revision };
-        self.write(write, command).await?;
-        Ok(self.one(views::node(
-            &self.cluster,
-            &self.cluster.ledger.status(),
-            views::find_node(&self.cluster, &node.to_string())?,
-        )))
+        let outcome = self.write(write, command).await?;
+        let record = self.cluster.ledger.as_written(&outcome, views::find_node(&self.cluster, &node.to_string())?);
+        Ok(self.one(views::node(&self.cluster, &self.cluster.ledger.status(), record)))
     }
 
     async fn remove_node(&self, write: &Write, node: &str, force: bool) -> Result<()> {
@@ -160,8 +157,9 @@ impl ClusterBackend for NodeBackend {
                 Command::Volume(Box::new(VolumeCommand::LimitTenant { name: of, parent: below, quota, volume_bytes }))
             }
         };
-        self.write(write, command).await?;
+        let outcome = self.write(write, command).await?;
         let found = self.cluster.ledger.read(|state| state.tenants.get(&name).cloned());
+        let found = found.map(|record| self.cluster.ledger.as_written(&outcome, record));
         Ok(found.unwrap_or(TenantRecord { name, parent, quota, created_ms: self.cluster.now_ms(), revision: 0 }))
     }
 

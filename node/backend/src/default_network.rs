@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use fabric::model::{DEFAULT_NETWORK, MachineSpec, Name, Subnet};
 use raft_store::codes;
-use raft_store::command::Command;
+use raft_store::command::{Command, Outcome};
 use raft_store::state::State;
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
@@ -74,9 +74,15 @@ impl NodeBackend {
     }
 
     /// Makes a network, in a free subnet if it names none. Returns its subnets.
-    pub(super) async fn write_network(&self, write: &Write, tenant: &Name, new: &NewNetwork) -> Result<Vec<Subnet>> {
+    pub(super) async fn write_network(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        new: &NewNetwork,
+    ) -> Result<(Outcome, Vec<Subnet>)> {
         if let Some(interface) = &new.attach {
-            return self.attach_network(write, tenant, new, interface).await.map(|()| new.subnets.clone());
+            let revision = self.attach_network(write, tenant, new, interface).await?;
+            return Ok((Outcome::Done { revision }, new.subnets.clone()));
         }
         let (names_none, mut refused) = (new.subnets.is_empty(), Vec::new());
         loop {
@@ -99,7 +105,7 @@ impl NodeBackend {
             match self.write(&Write { idempotency, ..write.clone() }, command).await {
                 // The ledger knows of another network, or of a node's address, that this node does not know yet.
                 Err(failure) if names_none && failure.refusal.code == codes::OVERLAP => refused.extend(subnets),
-                made => return made.map(|_| subnets),
+                made => return made.map(|outcome| (outcome, subnets)),
             }
         }
     }

@@ -90,8 +90,8 @@ impl NodeBackend {
             image: kept.launch.as_ref().map(|(.., image)| image.to_string()),
             node: self.cluster.node_name(*node),
             size_bytes: kept.bytes,
-            since_ms: kept.since_ms,
-            until_ms: kept.since_ms + QUARANTINE.as_millis() as u64,
+            since_ms: self.cluster.ledger.time_of(kept.since_ms),
+            until_ms: self.cluster.ledger.time_of(kept.since_ms) + QUARANTINE.as_millis() as u64,
         }
     }
 
@@ -201,7 +201,7 @@ impl DiskBackend for NodeBackend {
     async fn abandon_disk(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
         let record = self.record(tenant, name)?;
         let command = Command::UseDisk { machine: record.id, own: false, expected_revision: write.if_revision };
-        self.write(write, command).await?;
-        Ok(self.written(record).await)
+        let outcome = self.write(write, command).await?;
+        Ok(self.written(&outcome, record).await)
     }
 }

@@ -380,7 +380,7 @@ impl OperationBackend for NodeBackend {
         let command = Command::MoveAbort { machine: record.id, id, from_epoch };
         // A repeated request finds no move any more, since the first one has aborted it.
         if self.answered(write, &command)?.is_some() {
-            return Ok(self.written(record).await);
+            return Ok(self.view(record).await);
         }
         check_revision(write.if_revision, record.revision)?;
         if moving.is_none() {
@@ -388,8 +388,8 @@ impl OperationBackend for NodeBackend {
             let words = format!("machine {name} is not being moved: it is on {on}");
             return Err(Refusal::new(codes::NO_MOVE, words).hint(format!("smartnode machine inspect {name}")).into());
         }
-        self.write(write, command).await?;
-        Ok(self.written(record).await)
+        let outcome = self.write(write, command).await?;
+        Ok(self.written(&outcome, record).await)
     }
 
     async fn operation(&self, id: OperationId) -> Result<OperationView> {

@@ -54,12 +54,14 @@ pub struct Merge {
     local: VecDeque<Event>,
     /// Index in the log of each event of `ledger`.
     indexes: VecDeque<u64>,
+    /// How far ledger stamps are ahead of the times of local events.
+    pub stamp_offset_ms: u64,
 }
 
 impl Merge {
     /// Begins behind this cursor, with no events.
     pub fn new(cursor: Cursor) -> Self {
-        Merge { cursor, ledger: VecDeque::new(), local: VecDeque::new(), indexes: VecDeque::new() }
+        Merge { cursor, ledger: VecDeque::new(), local: VecDeque::new(), indexes: VecDeque::new(), stamp_offset_ms: 0 }
     }
 
     /// The position up to which all events have been sent.
@@ -103,6 +105,7 @@ impl Merge {
             EventView {
                 cursor: String::new(),
                 at_ms: event.at_ms,
+                stamp_ms: event.at_ms.saturating_add(self.stamp_offset_ms),
                 kind: event.kind.to_owned(),
                 tenant: event.data.iter().find(|(key, _)| key == "tenant").and_then(|(_, name)| name.parse().ok()),
                 subject: event.subject,
@@ -153,6 +156,7 @@ pub fn told(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<Ev
             None => return None,
         },
         "settle-volume" => ("volume-settled", format!("volume {about} is on {node}, and its copies are known")),
+        "report-volume-damage" => ("volume-damaged", format!("volume {about} is damaged on {node}")),
         "lose-volume" => ("volume-lost", format!("the content of volume {about} is gone from the disk of {node}")),
         "resume-volume" => (
             "volume-from-copy",
@@ -171,12 +175,14 @@ pub fn told(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<Ev
         "cancel-order" => ("deployment-cancelled", format!("{} cancels the change of {about}", entry.subject)),
         "admit-node" => ("node-admitted", format!("node {about} was admitted through {node}")),
         "plan-absence" => ("node-absent", format!("node {about} will be away for a while")),
+        "correct-time" => ("time-corrected", format!("{node} corrected cluster time to match the voters' clocks")),
         "end-absence" => ("node-back", format!("node {about} is back")),
         verb => (verb, format!("{}: {} {about}", entry.subject, verb.replace('-', " "))),
     };
     Some(EventView {
         cursor: String::new(),
         at_ms: entry.at_ms,
+        stamp_ms: entry.at_ms,
         kind: kind.to_owned(),
         tenant: entry.tenant.clone(),
         subject: entry.about.clone(),

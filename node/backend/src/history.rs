@@ -87,7 +87,7 @@ fn question(state: &State, of: &HistoryOf) -> Result<(HistoryAskV1, u64)> {
         HistoryOf::Cluster | HistoryOf::Node(_) => Ok((HistoryAskV1::default(), 0)),
         HistoryOf::Tenant(tenant) => {
             let record = state.tenants.get(tenant).ok_or_else(|| Failure::not_found("tenant", tenant))?;
-            Ok((about(tenant), record.created_ms))
+            Ok((about(tenant), state.time_of(record.created_ms)))
         }
         HistoryOf::Service(tenant, name) => {
             state.services.get(&(tenant.clone(), name.clone())).ok_or_else(|| Failure::not_found("service", name))?;

@@ -17,7 +17,7 @@ use fabric::model::{ImageRecord, ImageSource, Name};
 use fabric::rpc::Refusal;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use raft_store::command::{Actor, Command, PulledImage};
+use raft_store::command::{Actor, Command, Outcome, PulledImage};
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{self, InspectedImage, PullImage, RegistryLogin, SourceLayer};
@@ -131,10 +131,12 @@ impl NodeBackend {
     fn written_image(
         &self,
         write: &Write,
+        outcome: &Outcome,
         (tenant, name): (&Name, Name),
         (digest, size_bytes): (Digest, u64),
     ) -> ImageRecord {
         let found = self.image_record(tenant, &name).ok().filter(|_| !write.dry_run);
+        let found = found.map(|record| self.cluster.ledger.as_written(outcome, record));
         let created_ms = self.cluster.now_ms();
         let (tenant, source) = (tenant.clone(), ImageSource::default());
         found.unwrap_or(ImageRecord { tenant, name, digest, size_bytes, created_ms, revision: 0, source })
@@ -310,8 +312,8 @@ impl ImageBackend for NodeBackend {
             size_bytes: packed.size_bytes,
             expected_revision: write.if_revision,
         };
-        self.write(write, command).await?;
-        Ok(self.written_image(write, (tenant, name), (packed.digest, packed.size_bytes)))
+        let outcome = self.write(write, command).await?;
+        Ok(self.written_image(write, &outcome, (tenant, name), (packed.digest, packed.size_bytes)))
     }
 
     async fn list_images(
@@ -339,11 +341,12 @@ impl ImageBackend for NodeBackend {
 
     async fn image(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<InspectedImage>> {
         self.fresh(read).await?;
+        let age = self.read_age();
         let record = self.image_record(tenant, name)?;
         let details = self.hosting.images.describe(record.digest, self.cluster.holders(record.digest)).await?;
         let (mut views, unreachable) = self.with_copies(vec![record]).await;
         let view = views.pop().ok_or_else(|| Failure::not_found("image", name))?;
-        Ok(One { unreachable, ..self.one(inspected(view, details)) })
+        Ok(One { unreachable, staleness_ms: age.ms(), ..self.one(inspected(view, details)) })
     }
 
     async fn pull_image(&self, write: &Write, tenant: &Name, name: &Name, asked: PullImage) -> Result<OperationView> {
@@ -426,8 +429,8 @@ impl ImageBackend for NodeBackend {
         let details = self.hosting.images.import(tenant, archive, import, Arc::new(|_| ())).await?;
         let name = asked.name.unwrap_or_else(|| name_of(&details));
         // After a dry run the image has no name, and garbage collection removes it.
-        self.write(write, named(tenant.clone(), name.clone(), &details)).await?;
-        Ok(self.written_image(write, (tenant, name), (details.digest, details.size_bytes)))
+        let outcome = self.write(write, named(tenant.clone(), name.clone(), &details)).await?;
+        Ok(self.written_image(write, &outcome, (tenant, name), (details.digest, details.size_bytes)))
     }
 
     async fn export_image(

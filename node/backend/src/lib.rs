@@ -15,6 +15,8 @@ mod disks;
 pub mod domains;
 mod doors;
 mod flows;
+mod group_snapshots;
+mod guest_image;
 pub mod guests;
 mod happenings;
 pub mod history;
@@ -31,11 +33,14 @@ pub mod orders;
 mod policies;
 mod reach;
 mod recovery;
+mod repair;
+mod retention;
 mod secrets;
 mod services;
 mod settings;
 pub mod sinks;
 mod site;
+mod snapshot_restore;
 mod status;
 mod streams;
 pub mod usage;
@@ -187,7 +192,7 @@ impl NodeBackend {
     /// The outcome of a command, found by applying it to a copy of the state.
     fn rehearse(&self, actor: Actor, command: Command) -> Result<Applied> {
         let mut copy: State = self.cluster.ledger.read(State::clone);
-        let entry = EntryContext { index: copy.settings.index + 1, term: 0, at_ms: self.cluster.now_ms() };
+        let entry = EntryContext { index: copy.settings.index + 1, term: 0, at_ms: self.cluster.ledger.stamp_ms() };
         let envelope = Envelope { actor, idempotency: None, at_ms: entry.at_ms, command };
         match copy.apply(entry, &envelope) {
             Ok(outcome) => Ok(Applied { index: entry.index, outcome }),
@@ -243,6 +248,10 @@ impl NodeBackend {
         staleness_ms(&self.cluster)
     }
 
+    fn read_age(&self) -> ReadAge {
+        ReadAge { staleness_ms: self.staleness_ms(), read_at: tokio::time::Instant::now() }
+    }
+
     fn one<T>(&self, item: T) -> One<T> {
         One { item, staleness_ms: self.staleness_ms(), unreachable: Vec::new() }
     }
@@ -259,10 +268,27 @@ impl NodeBackend {
     }
 }
 
-/// The greatest possible age of this node's replica of the ledger. If it never heard a leader, it is as old as this daemon.
+/// The greatest possible age of this node's ledger state. If it has not been current since the daemon started, it may be as old
+/// as its last entry.
 fn staleness_ms(cluster: &Cluster) -> u64 {
-    let staleness = cluster.ledger.staleness();
-    staleness.unwrap_or_else(|| cluster.started.elapsed()).as_millis() as u64
+    let since_last_entry = || {
+        let last_ms = cluster.ledger.read(|state| state.settings.at_ms);
+        let age_ms = if last_ms == 0 { 0 } else { cluster.ledger.stamp_ms().saturating_sub(last_ms) };
+        age_ms.max(cluster.started.elapsed().as_millis() as u64)
+    };
+    cluster.ledger.state_age().map_or_else(since_last_entry, |age| age.as_millis() as u64)
+}
+
+/// The age of records that a request read before it waited for other nodes. The ledger may have caught up since.
+struct ReadAge {
+    staleness_ms: u64,
+    read_at: tokio::time::Instant,
+}
+
+impl ReadAge {
+    fn ms(&self) -> u64 {
+        self.staleness_ms + self.read_at.elapsed().as_millis() as u64
+    }
 }
 
 /// The error for an outcome that cannot belong to the command, which is a defect.

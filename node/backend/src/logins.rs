@@ -175,7 +175,7 @@ impl LoginBackend for NodeBackend {
         &self,
         FinishLogin { verifier, code, redirect_uri, tenant }: FinishLogin,
     ) -> Result<LoggedIn> {
-        let ((provider, client), now_ms) = (self.provider()?, self.cluster.now_ms());
+        let ((provider, client), now_ms) = (self.provider()?, self.cluster.ledger.now_ms());
         let person = match (code, redirect_uri) {
             (Some(code), Some(redirect)) => self.oidc.finish(&client, [&redirect, &verifier, &code], now_ms).await,
             (None, None) => self.oidc.finish_device(&client, &verifier, now_ms).await,

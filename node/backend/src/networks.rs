@@ -11,7 +11,7 @@ use fabric::model::{MachineRecord, Name, NetworkRecord, Vni};
 use fabric::rpc::Rpc;
 use fabric::wire;
 use futures_util::future::join_all;
-use raft_store::command::Command;
+use raft_store::command::{Command, Outcome};
 use raft_store::state::State;
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
@@ -45,6 +45,11 @@ impl NodeBackend {
             Some(view(state, record))
         });
         found.ok_or_else(|| Failure::not_found("network", name))
+    }
+
+    fn written_network(&self, outcome: &Outcome, tenant: &Name, name: &Name) -> Result<NetworkView> {
+        let view = self.network_view(tenant, name)?;
+        Ok(NetworkView { record: self.cluster.ledger.as_written(outcome, view.record), ..view })
     }
 
     /// Reports on a network from each node that has machines in it, and the names of nodes that did not answer.
@@ -112,9 +117,9 @@ impl NodeBackend {
 #[async_trait]
 impl NetworkBackend for NodeBackend {
     async fn create_network(&self, write: &Write, tenant: &Name, new: NewNetwork) -> Result<NetworkView> {
-        let subnets = self.write_network(write, tenant, &new).await?;
+        let (outcome, subnets) = self.write_network(write, tenant, &new).await?;
         if !write.dry_run {
-            return self.network_view(tenant, &new.name);
+            return self.written_network(&outcome, tenant, &new.name);
         }
         // A dry run shows the largest VNI, since the real one is assigned when the network is made.
         let record = NetworkRecord {
@@ -144,9 +149,10 @@ impl NetworkBackend for NodeBackend {
 
     async fn network(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<NetworkView>> {
         self.fresh(read).await?;
+        let age = self.read_age();
         let view = self.network_view(tenant, name)?;
         let (nodes, unreachable) = self.network_nodes(view.record.vni).await;
-        Ok(One { unreachable, ..self.one(NetworkView { nodes, ..view }) })
+        Ok(One { unreachable, staleness_ms: age.ms(), ..self.one(NetworkView { nodes, ..view }) })
     }
 
     async fn trace(&self, read: &Read, tenant: &Name, name: &Name, to: &str, sent: Sent) -> Result<TraceView> {
@@ -200,8 +206,8 @@ impl NetworkBackend for NodeBackend {
             rules,
             expected_revision: write.if_revision,
         };
-        self.write(write, command).await?;
-        self.network_view(tenant, name)
+        let outcome = self.write(write, command).await?;
+        self.written_network(&outcome, tenant, name)
     }
 
     async fn guard_machine(
@@ -213,9 +219,8 @@ impl NetworkBackend for NodeBackend {
     ) -> Result<MachineView> {
         let record = self.record(tenant, name)?;
         let command = Command::SetMachineFirewall { machine: record.id, rules, expected_revision: write.if_revision };
-        self.write(write, command).await?;
+        let outcome = self.write(write, command).await?;
         // Firewall rules are only in the ledger, so the owner is not asked.
-        let found = self.cluster.ledger.read(|state| state.machines.get(&record.id).cloned());
-        Ok(views::machine(&self.cluster, found.unwrap_or(record), None))
+        Ok(views::machine(&self.cluster, self.written_record(&outcome, record), None))
     }
 }

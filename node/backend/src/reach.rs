@@ -88,10 +88,10 @@ impl NodeBackend {
         tenant: &Name,
         new: &NewNetwork,
         interface: &str,
-    ) -> Result<()> {
+    ) -> Result<u64> {
         let key = PolicyKey::new(PolicyKind::Lan, Some(tenant), new.name.as_str());
         let (interface, subnets, mtu) = (interface.to_owned(), new.subnets.clone(), new.mtu.unwrap_or(LAN_MTU));
-        self.ask_policy(write, PolicyAsk::Attach { key, interface, subnets, mtu }).await.map(drop)
+        self.ask_policy(write, PolicyAsk::Attach { key, interface, subnets, mtu }).await
     }
 
     /// The named nodes, or else living members of the ledger that are not behind NAT, if there are any. Only members have the keys.

@@ -95,10 +95,7 @@ impl SecretBackend for NodeBackend {
             sealed: sealed.sealed,
             expected_revision: write.if_revision,
         };
-        // The idempotency key is left out: each encryption of a value differs, so the ledger would refuse a repeated
-        // request as another one with the same key. A repeated request finds the value above.
-        let once = Write { idempotency: None, ..write.clone() };
-        let applied = self.write_at(&once, command(ask)).await?;
+        let applied = self.write_at(write, command(ask)).await?;
         if write.dry_run {
             let now_ms = self.cluster.now_ms();
             return Ok(match before {
@@ -114,13 +111,14 @@ impl SecretBackend for NodeBackend {
                 },
             });
         }
-        let is_new = |secret: &Secret| secret.revision >= applied.index;
-        if let Some(secret) = self.known_secret(tenant, name).filter(is_new) {
-            return Ok(secret);
+        let ledger = &self.cluster.ledger;
+        if ledger.read(|state| state.settings.index < applied.index) {
+            // Specs name a value by its version, which a replica that lags may not know.
+            ledger.linearizable().await?;
         }
-        // Specs name a value by its version, which a replica that lags may not know.
-        self.cluster.ledger.linearizable().await?;
-        self.known_secret(tenant, name).ok_or_else(|| Failure::not_found("secret", name))
+        let found = ledger.read(|state| state.secret(tenant, name).map(|record| record.without_values()));
+        let record = ledger.as_written(&applied.outcome, found.ok_or_else(|| Failure::not_found("secret", name))?);
+        Ok(ledger.read(|state| shown(state, &record)))
     }
 
     async fn delete_secret(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {

@@ -24,9 +24,11 @@ impl SettingBackend for NodeBackend {
 
     async fn limit_tenant(&self, write: &Write, tenant: &Name, limits: Vec<Limit>) -> Result<TenantRecord> {
         let (name, expected_revision) = (tenant.clone(), write.if_revision);
-        self.write(write, command(SettingAsk::Quota { tenant: name, limits: limits.clone(), expected_revision }))
+        let outcome = self
+            .write(write, command(SettingAsk::Quota { tenant: name, limits: limits.clone(), expected_revision }))
             .await?;
         let found = self.cluster.ledger.read(|state| state.tenants.get(tenant).cloned());
+        let found = found.map(|record| self.cluster.ledger.as_written(&outcome, record));
         let mut record = found.ok_or_else(|| Failure::not_found("tenant", tenant))?;
         // After a dry run the record still has the old limits.
         limits.into_iter().for_each(|limit| record.quota.set(limit));

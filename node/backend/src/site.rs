@@ -1,6 +1,6 @@
 //! This node as the site of the work on projects and apps.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use fabric::codes;
 use fabric::ids::Digest;
 use fabric::model::Name;
 use fabric::seams::draw;
-use raft_store::command::Command;
+use raft_store::command::{Command, OriginChange, SetOrigin, VolumeCommand};
 use raft_store::state::step_name;
 use smartnode_api::backend::*;
 use smartnode_api::direct::{Direct, Method};
@@ -18,7 +18,7 @@ use smartnode_api::failure::{Class, Failure};
 use smartnode_api::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
 use smartnode_api::limits::UPLOAD_CHUNK_BYTES_MAX;
 use smartnode_api::types::parse_name;
-use smartnode_deploy::{ImageFile, Site};
+use smartnode_deploy::{Claims, ImageFile, Site};
 use smartnode_machines::operations::Progress;
 use smartnode_storage::images::{Given, Packed};
 use tokio::io::AsyncRead;
@@ -34,6 +34,8 @@ const SILENCE: Duration = Duration::from_secs(60);
 const REMOVED_AT_ONCE: usize = 32;
 /// Bytes of the error output of a program that are shown.
 const SAID_BYTES_MAX: usize = 4096;
+/// Bytes of a manifest in one ledger entry.
+const MANIFEST_PART_BYTES: usize = 200 << 10;
 
 /// This node, for the work of one caller in one tenant.
 pub struct NodeSite<'a> {
@@ -70,6 +72,19 @@ impl<'a> NodeSite<'a> {
     fn reach_in(&self) -> Result<Read> {
         smartnode_api::can(&self.caller, "cp", "machine")?;
         Ok(Read { caller: self.caller.clone(), linearizable: false })
+    }
+
+    async fn set_origin(&self, volume: &str, change: OriginChange) -> Result<()> {
+        let request = SetOrigin { tenant: self.tenant.clone(), name: parse_name("volume", volume)?, change };
+        let command = Command::Volume(Box::new(VolumeCommand::SetOrigin(Box::new(request))));
+        let key = fabric::ids::IdempotencyKey(draw(&*self.backend.context.seams.entropy));
+        let write = Write { idempotency: Some(key), ..self.write() };
+        loop {
+            match self.backend.write(&write, command.clone()).await {
+                Err(failure) if is_passing(&failure) || failure.class == Class::Timeout => sleep(AGAIN).await,
+                written => return written.map(drop),
+            }
+        }
     }
 
     async fn name_image(&self, image: &str, Packed { digest, size_bytes, .. }: &Packed) -> Result<()> {
@@ -130,7 +145,9 @@ impl Site for NodeSite<'_> {
     }
 
     fn has_written(&self, verb: &str, name: &str) -> bool {
-        self.order.is_some_and(|(_, steps)| steps.contains(&step_name(verb, &format!("{}/{name}", self.tenant))))
+        // Commands identify an existing machine by its id alone.
+        let names = [step_name(verb, &format!("{}/{name}", self.tenant)), step_name(verb, name)];
+        self.order.is_some_and(|(_, steps)| names.iter().any(|name| steps.contains(name)))
     }
 
     fn say(&self, words: String) {
@@ -151,6 +168,54 @@ impl Site for NodeSite<'_> {
             chunks.push(self.backend.keep_chunk(&self.tenant, chunk.to_vec()).await?);
         }
         Ok(chunks)
+    }
+
+    async fn read(&self, chunks: &[Digest]) -> Result<Vec<u8>> {
+        let mut content = Vec::new();
+        for digest in chunks {
+            content.extend(self.backend.chunk(&self.tenant, *digest).await?);
+        }
+        Ok(content)
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.backend.cluster.ledger.now_ms()
+    }
+
+    fn claims(&self) -> BTreeMap<String, Claims> {
+        self.backend.cluster.ledger.read(|state| {
+            let claims = |id| state.volume_origins.get(&id).map(|origin| origin.claims.clone()).unwrap_or_default();
+            state.volumes_of(&self.tenant).map(|volume| (volume.name.to_string(), claims(volume.id))).collect()
+        })
+    }
+
+    fn labels_of_users(&self, volume: &str, label: &str) -> BTreeSet<String> {
+        self.backend.cluster.ledger.read(|state| {
+            let volume = volume.parse().ok().and_then(|name| state.volume_by_name(&self.tenant, &name));
+            let users = volume.into_iter().flat_map(|volume| state.users_of(volume));
+            users.filter_map(|machine| machine.spec.labels.get(label).cloned()).collect()
+        })
+    }
+
+    async fn claim(&self, volume: &str, project: &str, sources: &BTreeSet<String>) -> Result<()> {
+        let sources = sources.iter().cloned().collect();
+        self.set_origin(volume, OriginChange::Claim { project: project.to_owned(), sources }).await
+    }
+
+    fn manifest(&self, volume: &str) -> Vec<u8> {
+        let origin = self.backend.cluster.ledger.read(|state| {
+            state.volume_origins.get(&state.volume_by_name(&self.tenant, &volume.parse().ok()?)?.id).cloned()
+        });
+        origin.map(|origin| origin.manifest.clone()).unwrap_or_default()
+    }
+
+    async fn set_manifest(&self, volume: &str, packed: &[u8]) -> Result<()> {
+        for offset in (0..packed.len().max(1)).step_by(MANIFEST_PART_BYTES) {
+            let bytes = packed[offset..packed.len().min(offset + MANIFEST_PART_BYTES)].to_vec();
+            let part = OriginChange::Manifest { offset: offset as u32, total_bytes: packed.len() as u32, bytes };
+            self.set_origin(volume, part).await?;
+        }
+        Ok(())
     }
 
     async fn unpack(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()> {

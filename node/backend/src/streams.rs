@@ -183,7 +183,8 @@ impl EventReader {
         let cursor = self.merge.cursor();
         let (ledger, local) = self.merge.dry();
         if ledger {
-            let (told, read_to) = self.cluster.ledger.read(|state| read_audit(state, cursor))?;
+            let (mut told, read_to) = self.cluster.ledger.read(|state| read_audit(state, cursor))?;
+            told.iter_mut().for_each(|(_, event)| event.at_ms = self.cluster.ledger.time_of(event.stamp_ms));
             self.merge.add_ledger(told, read_to);
         }
         if local && let Some(id) = cursor.local {
@@ -192,6 +193,7 @@ impl EventReader {
                 let oldest = Cursor { local: Some(expired.oldest), ..cursor };
                 expired_cursor(cursor, oldest, "happenings of this node behind it are no longer kept")
             };
+            self.merge.stamp_offset_ms = self.cluster.ledger.read(State::stamp_offset_ms);
             self.merge.add_local(events.map_err(oldest)?);
         }
         Ok(())

@@ -129,11 +129,12 @@ impl WallBackend for NodeBackend {
             Some(parent) => WallAsk::Create { tenant, parent, change },
             None => WallAsk::Change { tenant, change, expected_revision: write.if_revision },
         };
-        self.write(write, command(ask)).await?;
+        let outcome = self.write(write, command(ask)).await?;
         // After a dry run there is no record, or it has the old limits.
         let (parent, created_ms) = (new.flatten(), self.cluster.now_ms());
         let made = TenantRecord { name: name.clone(), parent, quota: Quota::default(), created_ms, revision: 0 };
-        let mut record = self.cluster.ledger.read(|state| state.tenants.get(name).cloned()).unwrap_or(made);
+        let record = self.cluster.ledger.read(|state| state.tenants.get(name).cloned()).unwrap_or(made);
+        let mut record = self.cluster.ledger.as_written(&outcome, record);
         quota.into_iter().for_each(|limit| record.quota.set(limit));
         Ok(record)
     }

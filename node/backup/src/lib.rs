@@ -14,6 +14,7 @@
 
 pub mod audit;
 pub mod places;
+mod warnings;
 
 use std::collections::BTreeSet;
 use std::io::{self, Read};

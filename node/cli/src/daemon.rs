@@ -52,8 +52,9 @@ pub struct Daemon {
 pub type Open<'a> = &'a dyn Fn() -> Result<Box<dyn Read>>;
 
 /// Restores a backup into a data directory, which then belongs to the first node of a cluster. The flag allows that
-/// nodes of the old cluster still answer.
-pub type Restore = for<'a> fn(&'a NodeOptions, Open<'a>, bool) -> LocalBoxFuture<'a, Result<Backup>>;
+/// nodes of the old cluster still answer. The callback receives the verified backup before anything is written.
+pub type Restore =
+    for<'a> fn(&'a NodeOptions, Open<'a>, bool, &'a dyn Fn(&Backup)) -> LocalBoxFuture<'a, Result<Backup>>;
 
 /// The options of a daemon to start.
 #[derive(Debug)]

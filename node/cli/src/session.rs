@@ -262,6 +262,17 @@ impl Session {
         self.global.wait && !self.global.dry_run
     }
 
+    /// Prints the cost of a destructive command, then asks for confirmation. `--quiet` hides the cost only with `--yes`.
+    ///
+    /// # Errors
+    /// As for [`Session::confirm`].
+    pub fn confirm_cost(&self, cost: &str, question: &str) -> Result<(), CliError> {
+        if !(self.global.quiet && self.global.yes) {
+            let _ = writeln!(anstream::stderr(), "{cost}");
+        }
+        self.confirm(question)
+    }
+
     /// Asks for confirmation before something is destroyed.
     ///
     /// # Errors

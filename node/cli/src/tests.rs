@@ -12,7 +12,7 @@ use crate::machine::MachineCommand;
 use crate::node::NodeCommand;
 
 /// No test runs a node.
-const NOBODY: Daemon = Daemon { run: |_, _| unreachable!(), restore: |_, _, _| unreachable!() };
+const NOBODY: Daemon = Daemon { run: |_, _| unreachable!(), restore: |_, _, _, _| unreachable!() };
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
     super::parse(std::iter::once("smartnode").chain(line.split_whitespace()).map(Into::into))
@@ -262,6 +262,8 @@ fn volumes_are_made_copied_and_kept() {
         "volume clone data trial --wait",
         "volume rm trial --yes",
         "volume move trial --to n2 --wait",
+        "volume repair data --yes",
+        "volume repair data --accept-damage --yes",
         "volume kept list",
         "volume kept ls -o json",
         "volume kept restore 0a1b2c3d4e --yes",

@@ -181,6 +181,11 @@ pub async fn run(session: &mut Session, mut args: UpdateArgs) -> Result<(), CliE
     };
     let mut updated: UpdatedMachine = session.write(Method::PATCH, &path, &body).await?;
     session.say(&told(&name, &updated.changes, session.global.dry_run));
+    if updated.changes.by_restart.iter().any(|field| field == "image")
+        && let Some(volume) = updated.machine.spec.volumes.iter().find_map(|mount| mount.strip_suffix(":/"))
+    {
+        session.say(&format!("the disk is volume {volume}; any data on that volume is kept"));
+    }
     // A stopped machine gets all changes when it starts.
     if let Some(Answer { item: before, .. }) = before.filter(|before| before.item.desired == Desired::Running) {
         let (changes, name) = (&updated.changes, &before.name);

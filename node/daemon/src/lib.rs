@@ -199,7 +199,7 @@ struct Tasks(JoinSet<()>);
 
 impl Tasks {
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        self.0.spawn::<BoxFuture<'static, ()>>(Box::pin(task));
+        self.0.spawn::<BoxFuture<()>>(Box::pin(task));
     }
 }
 
@@ -273,6 +273,7 @@ impl Node {
             clock: seams.clock.clone(),
             started: Instant::now(),
             started_ms: seams.clock.wall().as_millis() as u64,
+            booting: Default::default(),
             placing: Arc::default(),
             shutdown: CancellationToken::new(),
         };
@@ -306,6 +307,7 @@ impl Node {
         tasks.spawn(wiring::overlay(&traffic));
         let published = (begun.ports, begun.ports_kept);
         tasks.spawn(publish::driver::run(cluster.clone(), hosting.clone(), published, cluster.events.clone()));
+        tasks.spawn(smartnode_member::cold_start::run(cluster.clone()));
         tasks.spawn(caretaker::driver::run(cluster.clone(), hosting.clone()));
         tasks.spawn(services::driver::run(traffic.clone()));
         tasks.spawn(moving::balancing::run(context.clone()));

@@ -16,7 +16,7 @@ use smartnode_machines::volumes::backup::secrets::{PlaceAnswerV1, PlaceAskV1};
 use smartnode_machines::volumes::carry::{CarriedV1, CarryAskV1};
 use smartnode_machines::volumes::copier::CopyAskV1;
 use smartnode_machines::volumes::holders::{HoldersAnswerV1, HoldersAskV1, HoldersAskV2};
-use smartnode_machines::volumes::kept::{KeptAnswerV1, RemoveKeptAskV1};
+use smartnode_machines::volumes::kept::{KeptAnswerV1, KeptRecordRequestV1, RemoveKeptAskV1};
 use smartnode_machines::volumes::leaving::HomesAskV1;
 use smartnode_machines::volumes::outside::{FolderAnswerV1, FolderAskV1};
 use smartnode_machines::volumes::seen::{VolumesAnswerV1, VolumesAnswerV2, VolumesAskV1, VolumesAskV2};
@@ -70,7 +70,8 @@ fn feed_all(body: &[u8]) {
     feed!(sessions::SessionAskV1, sessions::logs::LogAskV1, smartnode_runtime::log::PartV1);
     feed!(SurveyAskV1, SurveyAnswerV1, OperationAskV1, OperationAnswerV1);
     feed!(smartnode_traffic::kv::StoreAskV1, smartnode_kv::ask::AnswerV1);
-    feed!(CarryAskV1, CarriedV1, HomesAskV1, KeptAnswerV1, RemoveKeptAskV1);
+    feed!(smartnode_member::cold_start::BootingNodesV1);
+    feed!(CarryAskV1, CarriedV1, HomesAskV1, KeptAnswerV1, RemoveKeptAskV1, KeptRecordRequestV1);
     feed!(CopyAskV1, VolumesAskV1, VolumesAnswerV1, HoldersAskV1, HoldersAnswerV1);
     feed!(smartnode_machines::volumes::sizes::SizeAskV1, smartnode_machines::volumes::sizes::SizeAnswerV1);
     feed!(smartnode_backend::history::HistoryAskV1, smartnode_backend::history::HistoryAnswerV1);

@@ -48,11 +48,17 @@ pub fn restore<'a>(
     options: &'a NodeOptions,
     open: Open<'a>,
     even_if_alive: bool,
+    before_writing: &'a dyn Fn(&Backup),
 ) -> LocalBoxFuture<'a, Result<Backup, CliError>> {
-    Box::pin(begin_again(options, open, even_if_alive))
+    Box::pin(begin_again(options, open, even_if_alive, before_writing))
 }
 
-async fn begin_again(options: &NodeOptions, open: Open<'_>, even_if_alive: bool) -> Result<Backup, CliError> {
+async fn begin_again(
+    options: &NodeOptions,
+    open: Open<'_>,
+    even_if_alive: bool,
+    before_writing: &dyn Fn(&Backup),
+) -> Result<Backup, CliError> {
     let data = &options.data_dir;
     let seams = real::seams(data).map_err(|error| CliError::unusable(data, &error))?;
     let _alone = lock(data)?;
@@ -66,6 +72,7 @@ async fn begin_again(options: &NodeOptions, open: Open<'_>, even_if_alive: bool)
     if !even_if_alive {
         is_gone(&seams, &backup.state).await?;
     }
+    before_writing(&backup);
     put_parts(&seams, &data.join("images"), (&backup, open))?;
     become_first(&seams, options, &own, &backup).await?;
     Ok(backup)

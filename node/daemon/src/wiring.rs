@@ -146,6 +146,7 @@ pub fn handlers(starts: &ServerParts, plane: &Plane) -> (Handlers, Registration,
     let mut router = Router::default();
     let registration = Ledger::register(&mut router);
     let ServerParts { member, machines, traffic, backend } = starts;
+    smartnode_member::cold_start::register(&mut router, member);
     disks::register(&mut router, machines);
     operations::elsewhere::register(&mut router, machines);
     moving::destination::register(&mut router, machines);

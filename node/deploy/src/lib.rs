@@ -10,6 +10,8 @@ mod order;
 mod output;
 pub mod project;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use async_trait::async_trait;
 use bytes::Bytes;
 use fabric::ids::Digest;
@@ -24,6 +26,11 @@ pub use order::{Accepted, Order, pack, unpack};
 /// The feature level from which the ledger keeps orders, machines have volumes and host names of their own, and nodes have an
 /// engine for apps.
 pub const LEVEL: u32 = 4;
+/// The feature level from which the ledger records the origins of volumes, and machines can mount subpaths.
+const ORIGIN_LEVEL: u32 = 5;
+
+/// The compose volume names or folders that map to one volume, by project.
+pub type Claims = BTreeMap<String, BTreeSet<String>>;
 
 /// A file of an image, with its content as uploaded chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +67,20 @@ pub trait Site: Send + Sync {
     fn name_of_pulled(&self, reference: &str) -> Result<String>;
     /// Keeps content as chunks, on this node and on another one.
     async fn keep(&self, content: Vec<u8>) -> Result<Vec<Digest>>;
+    /// Reads the content that [`Site::keep`] stored.
+    async fn read(&self, chunks: &[Digest]) -> Result<Vec<u8>>;
+    /// The time of day, in Unix milliseconds.
+    fn now_ms(&self) -> u64;
+    /// The claims on every volume of the tenant, by volume name.
+    fn claims(&self) -> BTreeMap<String, Claims>;
+    /// The values of a label on the machines that mount a volume.
+    fn labels_of_users(&self, volume: &str, label: &str) -> BTreeSet<String>;
+    /// Replaces a project's claim on a volume. Empty `sources` release the claim.
+    async fn claim(&self, volume: &str, project: &str, sources: &BTreeSet<String>) -> Result<()>;
+    /// The packed manifest of the files that were copied into a volume; empty if none is recorded.
+    fn manifest(&self, volume: &str) -> Vec<u8>;
+    /// Replaces the manifest of a volume.
+    async fn set_manifest(&self, volume: &str, packed: &[u8]) -> Result<()>;
     /// Unpacks a tar archive in a running machine, with owners, modes and times.
     async fn unpack(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()>;
     /// Deletes files in a running machine.

@@ -143,7 +143,7 @@ impl Filling {
     /// # Errors
     /// When the disk refuses.
     pub fn add(&self, part: PushV1) -> Result<(), Error> {
-        let origin = WriteOrigin { node: 0, now_ms: self.now_ms };
+        let origin = WriteOrigin { node: 0, now_ms: self.now_ms, confirmed_ms: self.now_ms };
         self.storage.write(vec![Write::Taken(part)], origin, &mut HybridClock::default())?;
         Ok(())
     }

@@ -30,6 +30,10 @@ pub trait Surroundings: Send + Sync {
     fn node(&self) -> NodeId;
     /// The cluster's time, Unix milliseconds.
     fn now_ms(&self) -> u64;
+    /// The time by which expired entries are deleted. It may be behind, but a wrong host clock cannot advance it.
+    fn confirmed_ms(&self) -> u64 {
+        self.now_ms()
+    }
     /// The nodes that should have a replica, maybe this one among them.
     fn holders(&self) -> Vec<NodeId>;
     /// Whether a node is expected to answer.
@@ -264,7 +268,8 @@ impl Replica {
         let (writes, told): (Vec<Write>, Vec<_>) = waiting.into_iter().map(|one| (one.write, one.told)).unzip();
         let mut first = [0; 8];
         first.copy_from_slice(&self.surroundings().node().0[..8]);
-        let origin = WriteOrigin { node: u64::from_be_bytes(first), now_ms: self.surroundings().now_ms() };
+        let (now_ms, confirmed_ms) = (self.surroundings().now_ms(), self.surroundings().confirmed_ms());
+        let origin = WriteOrigin { node: u64::from_be_bytes(first), now_ms, confirmed_ms };
         let written = match self.using(|storage| storage.write(writes, origin, clock)) {
             Ok(written) => written,
             Err(refusal) => told.iter().map(|_| Err(refusal.clone())).collect(),

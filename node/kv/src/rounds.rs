@@ -75,7 +75,7 @@ impl Replica {
     /// entries that it has.
     pub(crate) async fn round(&self) -> Result<(), Refusal> {
         let (me, now_ms) = (self.surroundings().node(), self.surroundings().now_ms());
-        self.using(|storage| storage.clean(now_ms))?;
+        self.using(|storage| storage.clean(self.surroundings().confirmed_ms()))?;
         let (mut agreeing, mut is_complete) = (1, false);
         for other in self.others() {
             match self.agree(other).await {
@@ -98,7 +98,7 @@ impl Replica {
 
     fn note_complete(&self, now_ms: u64) -> Result<(), Refusal> {
         let noted_ms = self.using(Storage::complete_ms)?;
-        if noted_ms == 0 || now_ms.saturating_sub(noted_ms) >= NOTED_EVERY.as_millis() as u64 {
+        if noted_ms == 0 || now_ms.abs_diff(noted_ms) >= NOTED_EVERY.as_millis() as u64 {
             self.using(|storage| storage.note_complete(now_ms))?;
         }
         self.set_filled(FillState { is_ready: true, last_ms: now_ms });

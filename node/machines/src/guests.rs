@@ -59,6 +59,15 @@ fn cards(state: &State, record: &MachineRecord) -> Option<Vec<Card>> {
     cards.collect()
 }
 
+/// See [`Plan::folders`].
+fn folders(state: &State, record: &MachineRecord) -> Vec<(usize, String)> {
+    let folder = |(number, mount): (usize, VolumeMount)| {
+        let volume = state.volume_by_name(&record.tenant, &mount.volume()?)?;
+        volume.options.outside.is_some().then_some((number, mount.source))
+    };
+    disks(&record.spec).into_iter().enumerate().filter_map(folder).collect()
+}
+
 /// The plan of a virtual machine on this node.
 ///
 /// # Errors
@@ -98,6 +107,7 @@ pub async fn plan(context: &Context, record: &MachineRecord, launch: &Launch) ->
         cloud_init: options.cloud_init.clone(),
         image: (format.clone(), labels.get(DISK_BYTES_LABEL).and_then(|bytes| bytes.parse().ok()).unwrap_or(0)),
         hardware,
+        folders: context.cluster.ledger.read(|state| folders(state, record)),
         arrival: None,
     })
 }

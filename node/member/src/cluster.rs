@@ -89,6 +89,8 @@ pub struct Cluster {
     pub started: Instant,
     /// The same, Unix milliseconds.
     pub started_ms: u64,
+    /// Nodes that may still be booting after a cold start; `None` until this daemon has reached a quorum.
+    pub booting: tokio::sync::watch::Sender<Option<BTreeSet<NodeId>>>,
     /// Held while nodes are chosen for machines of services.
     pub placing: Arc<tokio::sync::Mutex<()>>,
     /// Cancelled when the node stops.

@@ -12,6 +12,7 @@ mod calls;
 pub mod clock;
 pub mod clones;
 pub mod cluster;
+pub mod cold_start;
 pub mod details;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;

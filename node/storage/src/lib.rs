@@ -16,3 +16,5 @@ pub mod uploads;
 pub mod vault;
 pub mod volumes;
 mod zeros;
+
+pub use oci::disk::{TOO_LARGE, TOO_LARGE_HINT, is_too_large};

@@ -41,6 +41,11 @@ pub enum SettingAskV1 {
         /// The reason why the backup failed or is incomplete.
         problem: Option<String>,
     },
+    /// Sets cluster time to that of the voters' clocks. Stamps are not affected.
+    CorrectTime {
+        /// The time of this entry, Unix milliseconds.
+        time_ms: u64,
+    },
 }
 /// Current version of what is asked.
 pub type SettingAsk = SettingAskV1;
@@ -57,6 +62,7 @@ impl SettingAskV1 {
             SettingAskV1::BackUp { plan: None } => "end-backups",
             SettingAskV1::BackedUp { made_ms: Some(_), .. } => "back-up",
             SettingAskV1::BackedUp { made_ms: None, .. } => "miss-backup",
+            SettingAskV1::CorrectTime { .. } => "correct-time",
         }
     }
 
@@ -67,6 +73,7 @@ impl SettingAskV1 {
             SettingAskV1::Balance { .. } => "all nodes".to_owned(),
             SettingAskV1::Rebalance { machines, .. } => count(machines.len(), "machine"),
             SettingAskV1::BackUp { .. } | SettingAskV1::BackedUp { .. } => "the cluster".to_owned(),
+            SettingAskV1::CorrectTime { .. } => "the cluster".to_owned(),
         }
     }
 
@@ -74,6 +81,7 @@ impl SettingAskV1 {
     pub fn needs_level(&self) -> u32 {
         match self {
             SettingAskV1::BackUp { .. } | SettingAskV1::BackedUp { .. } => 4,
+            SettingAskV1::CorrectTime { .. } => crate::time::TIME_LEVEL,
             _ => 3,
         }
     }

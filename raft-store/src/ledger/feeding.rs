@@ -27,8 +27,8 @@ use crate::snapshot::{CaKeys, Reader};
 use crate::state::State;
 use crate::store::encode_state;
 use crate::tuning::{
-    CUT_OFF, FEED_WAIT, FULL_COPY_EVERY, NEWS_PAUSE, NEWS_PAUSE_MAX, NEWS_PAUSE_PER_ENTRY, PAGE_TIMEOUT, READ_TIMEOUT,
-    REPLICA_BYTES_MAX, RETRY_MAX, RETRY_MIN,
+    CUT_OFF, FEED_WAIT, FULL_COPY_EVERY, NOTIFY_PAUSE, NOTIFY_PAUSE_MAX, NOTIFY_PAUSE_PER_ENTRY, PAGE_TIMEOUT,
+    READ_TIMEOUT, REPLICA_BYTES_MAX, RETRY_MAX, RETRY_MIN,
 };
 use crate::types::Member;
 use crate::witness;
@@ -513,6 +513,6 @@ pub(super) async fn tell(inner: Weak<Inner>) {
         drop(ledger);
         let entries = u32::try_from(index.saturating_sub(previous)).unwrap_or(u32::MAX);
         previous = index;
-        sleep((NEWS_PAUSE_PER_ENTRY * entries).clamp(NEWS_PAUSE, NEWS_PAUSE_MAX)).await;
+        sleep((NOTIFY_PAUSE_PER_ENTRY * entries).clamp(NOTIFY_PAUSE, NOTIFY_PAUSE_MAX)).await;
     }
 }

@@ -63,6 +63,8 @@ fn every_kind_of_record_comes_back() {
     world.ok(setting(SettingAsk::Balance { after_ms: Some(60_000) }));
     world.ok(setting(SettingAsk::Rebalance { machines: vec![machine_id(1)], reason: String::new() }));
     world.ok(trouble("n3", true));
+    let origin = crate::command::OriginChange::Claim { project: "shop".into(), sources: vec!["./data".into()] };
+    world.ok(set_origin("data", origin));
     world.ok(give_ports("default", "8000-8099"));
     world.ok(claim("default", "example.org", crate::command::Proof::Dns));
     world.ok(deploy("shop", crate::command::DeployAsk::Begin(begin_order(1, 0))));
@@ -107,6 +109,7 @@ fn has_every_kind_of_record(state: State) {
         troubles,
         members,
         api_tokens,
+        volume_origins,
         deployments,
         walls,
         domains,
@@ -118,7 +121,7 @@ fn has_every_kind_of_record(state: State) {
         index: _,
     } = state;
     let counts = [cas.len(), nodes.len(), absences.len(), placed.len(), tombstones.len(), tokens.len(), tenants.len()];
-    let more = [images.len(), networks.len(), machines.len(), services.len(), volumes.len()];
+    let more = [images.len(), networks.len(), machines.len(), services.len(), volumes.len(), volume_origins.len()];
     let told = [audit.len(), idempotency.len(), idempotency_order.len()];
     let given = [certificates.len(), accounts.len(), secrets.len(), secret_keys.len()];
     let noted = [former_nodes.len(), troubles.len(), members.len(), api_tokens.len(), deployments.len()];

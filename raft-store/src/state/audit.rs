@@ -109,6 +109,12 @@ impl State {
             .hint("send a new key with each new request")))
     }
 
+    /// The index of the entry in which the request with this key succeeded.
+    pub(crate) fn index_of_success(&self, actor: &Actor, key: IdempotencyKey) -> Option<u64> {
+        let record = self.answered(self.client_key(actor, key))?;
+        matches!(record.answer, Answer::Done(_)).then_some(record.index)
+    }
+
     fn expired(&self, record: &IdempotencyRecord) -> bool {
         record.at_ms.saturating_add(IDEMPOTENCY_TTL.as_millis() as u64) <= self.settings.at_ms
     }

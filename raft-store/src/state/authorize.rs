@@ -83,6 +83,7 @@ impl State {
     fn allows_of_volume(&self, actor: &Name, command: &VolumeCommand) -> bool {
         match command {
             VolumeCommand::Import { .. } | VolumeCommand::Schedule { .. } | VolumeCommand::Mount(_) => false,
+            VolumeCommand::Group(it) if matches!(it.action, crate::command::GroupAction::Schedule { .. }) => false,
             // The new tenant is not in the tree yet.
             VolumeCommand::LimitTenant { parent, .. } if self.settings.feature_level >= LIMITED_BELOW_LEVEL => {
                 parent.as_ref().is_some_and(|parent| self.is_within(parent, actor))

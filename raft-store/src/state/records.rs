@@ -30,9 +30,24 @@ pub struct LaterSettings {
     /// The ports of front doors, by node.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub doors: BTreeMap<NodeId, Vec<u16>>,
+    /// Hours of usage lost by restores, by month. Set only when a backup is restored, never by an entry.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub usage_gaps: BTreeMap<u32, u32>,
     /// Workers that were admitted as witnesses.
     #[serde(skip_serializing_if = "std::collections::BTreeSet::is_empty")]
     pub witnesses: std::collections::BTreeSet<NodeId>,
+    /// The latest corrections of cluster time, oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub time_corrections: Vec<TimeCorrection>,
+}
+
+/// A correction of cluster time.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct TimeCorrection {
+    /// The first stamp to which it applies.
+    pub from_stamp_ms: u64,
+    /// How far stamps are ahead of cluster time.
+    pub offset_ms: u64,
 }
 
 /// Settings of the whole cluster, and the position up to which the state has applied the log.
@@ -47,7 +62,7 @@ pub struct SettingsV1 {
     pub feature_level: u32,
     /// Index of the last command that was applied.
     pub index: u64,
-    /// The cluster's time: the largest leader's stamp so far, Unix milliseconds.
+    /// The largest stamp so far, Unix milliseconds. `State::now_ms` gives the time of day.
     pub at_ms: u64,
     /// Hash of the last audit entry.
     pub audit_head: Digest,
@@ -176,7 +191,7 @@ pub type IdempotencyRecord = IdempotencyRecordV1;
 pub struct AuditEntryV1 {
     /// Ledger index of the command.
     pub index: u64,
-    /// Cluster's time, Unix milliseconds.
+    /// The entry's stamp. `State::time_of` gives the time of day.
     pub at_ms: u64,
     /// The node through which the command came.
     pub node: NodeId,

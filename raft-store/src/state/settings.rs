@@ -25,6 +25,7 @@ impl State {
             SettingAsk::Quota { tenant, limits, expected_revision } => {
                 self.limit_tenant(tenant, limits, *expected_revision)
             }
+            SettingAsk::CorrectTime { time_ms } => Ok(self.correct_time(*time_ms)),
             SettingAsk::Balance { after_ms } => self.set_balancing(*after_ms),
             SettingAsk::Rebalance { machines, .. } => self.rebalance(machines),
             SettingAsk::BackUp { plan } => {

@@ -23,6 +23,11 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         self.0.get_mut(key).map(Arc::make_mut)
     }
 
+    /// Looks up a record and shares it with the caller.
+    pub(crate) fn share(&self, key: &K) -> Option<Arc<V>> {
+        self.0.get(key).cloned()
+    }
+
     /// Whether a record has this key.
     pub fn contains_key(&self, key: &K) -> bool {
         self.0.contains_key(key)

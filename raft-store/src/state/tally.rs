@@ -82,6 +82,7 @@ fn recounted(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
         networks: |it| &it.tenant, tally(fabric::wire::encoded_len(it), &[(Bound::Networks, 1)]);
         images: |it| &it.tenant, tally(bytes(it), &[(Bound::Images, 1), (Bound::ImageBytes, it.size_bytes.min(1 << 48))]);
         volumes: |it| &it.tenant, tally(bytes(it), &[(Bound::VolumeCount, (!it.deleted).into())]);
+        volume_origins: |it| &it.tenant, tally(it.bytes(), &[]);
         secrets: |it| &it.tenant, tally(fabric::wire::encoded_len(&**it), &[(Bound::Secrets, 1)]);
         certificates: |it| &it.tenant, tally(fabric::wire::encoded_len(&**it), &[(Bound::Certificates, 1)]);
         deployments: |it| &it.key.tenant, tally(bytes_of_deployment(it), &[(Bound::Projects, (!it.versions.is_empty() || it.running().is_some()).into())]);

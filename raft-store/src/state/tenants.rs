@@ -46,7 +46,8 @@ impl State {
                 .field("parent", parent));
             }
         }
-        let (created_ms, revision) = (self.now_ms(), self.revision());
+        // A stamp, because it separates this tenant from the data of an earlier one with the same name.
+        let (created_ms, revision) = (self.settings.at_ms, self.revision());
         if let Some(parent) = parent {
             *self.index.children.entry(parent.clone()).or_default() += 1;
         }

@@ -7,4 +7,5 @@ mod leases;
 mod recovery;
 mod relays;
 mod spares;
+mod time;
 mod witnesses;

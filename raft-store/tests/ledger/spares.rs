@@ -101,7 +101,7 @@ fn a_worker_is_not_held_back_by_a_member_that_is_cut_off() {
 }
 
 /// Kind of requests for pages of the feed.
-const PAGE: u16 = 109;
+const PAGE: u16 = 391;
 
 #[test]
 fn a_worker_s_linearizable_read_shows_what_became_of_its_machines() {

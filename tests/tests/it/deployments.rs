@@ -197,7 +197,7 @@ fn a_project_by_a_client_that_dies(laptop: &Laptop<'_>) {
     assert!(cluster.lab.host(0).data_dir.join("uploads").is_dir(), "chunks lie in the data directory");
 
     laptop.typed(&["scale", "shop-web=2"]).ok();
-    let again = laptop.typed(&[&up[..], &["--sync"]].concat());
+    let again = laptop.typed(&[&up[..], &["--sync=all"]].concat());
     again.expect(0, &["0 B sent", "service shop-web was changed by hand (replicas)"]);
     assert_eq!(laptop.typed(&["projects", "-o", "name"]).ok().stdout, "shop\n");
 }

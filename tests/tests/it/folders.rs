@@ -107,7 +107,7 @@ fn a_project_keeps_its_files(cluster: &Cluster) {
     shop.write("site/index", "2\n");
     fs::remove_file(site.join("old")).expect("a file");
     assert!(shop.up("two", 2, &[]).contains("up --sync copies the changes"));
-    assert!(!shop.up("two", 2, &[]).contains("--sync"), "it is told once");
+    assert!(shop.up("two", 2, &[]).contains("(index) changed"), "every up names the files");
     shop.up("two", 2, &["--sync=delete"]);
     shop.has("shop-reader-1", "/srv/index", "2\n");
     let left = cluster.exec(0, "shop-reader-1", &["/bin/ls", "/srv"]).ok().stdout;

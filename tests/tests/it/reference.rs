@@ -136,8 +136,12 @@ fn the_page_has_every_error_code_with_its_answers() {
     let sources = sources();
     let (constants, failure) = (&sources["fabric/src/codes.rs"], &sources["node/api/src/failure.rs"]);
     let classes = arms(failure, "fn of_code(");
-    let places =
-        [("fabric/src/codes.rs", "&str = \"", "\""), ("", "Refusal::new(\"", "\""), ("", "Failure::new(\"", "\"")];
+    let places = [
+        ("fabric/src/codes.rs", "&str = \"", "\""),
+        ("node/api/src/types", "const SNAPSHOT_IN_TRANSIT: &str = \"", "\""),
+        ("", "Refusal::new(\"", "\""),
+        ("", "Failure::new(\"", "\""),
+    ];
     let mut codes: Names = places.into_iter().flat_map(|place| names_in(&sources, place)).collect();
     codes.extend(classes.keys().flat_map(|pattern| names(pattern, "\"", "\"")));
     // Codes that are constants in the file that uses them.

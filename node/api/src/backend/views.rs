@@ -364,6 +364,8 @@ pub struct EventView {
     pub cursor: String,
     /// When, Unix milliseconds.
     pub at_ms: u64,
+    /// The same as a ledger stamp, which can be compared with the creation of a tenant.
+    pub stamp_ms: u64,
     /// Stable, in kebab-case: `machine-created`, `node-down`.
     pub kind: String,
     /// Tenant of what it is about; none for the cluster's own.

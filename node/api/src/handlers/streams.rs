@@ -124,7 +124,7 @@ fn shown(backend: &dyn Backend, caller: &Caller, view: EventView) -> Option<Even
     }
     let made_ms = view.tenant.as_ref().map_or(0, |tenant| backend.made_ms(tenant));
     let is_own = |tenant: &Name| rights::tenant(backend, caller, tenant).is_ok();
-    redaction.filter(|_| view.at_ms >= made_ms).map(|redaction| redaction.event(view.into(), is_own))
+    redaction.filter(|_| view.stamp_ms >= made_ms).map(|redaction| redaction.event(view.into(), is_own))
 }
 
 /// Adds the node's name to an event about a node, and puts it into the message: the node that observed the event knows

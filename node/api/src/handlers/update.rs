@@ -80,7 +80,9 @@ pub async fn machine(
         if !changes.by_restart.iter().any(|field| field == "image") {
             changes.by_restart.push("image".to_owned());
         }
-        changes.new_disk = !update.keep_disk && before.record.placement.is_some();
+        // A disk on a volume outlives the image.
+        let on_volume = before.record.spec.options.disk().is_some();
+        changes.new_disk = !update.keep_disk && !on_volume && before.record.placement.is_some();
     }
     Ok(Tagged::ok(after.record.revision, UpdatedMachine { machine: after.into(), changes }))
 }

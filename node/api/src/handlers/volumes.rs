@@ -20,8 +20,8 @@ use crate::rights;
 #[cfg(test)]
 use crate::types::Operation;
 use crate::types::{
-    Answer, BackUpVolume, CreateVolume, List, RestoreVolume, ScheduleBackups, UpdateVolume, Volume, VolumeChange,
-    parse_name,
+    Answer, BackUpVolume, CreateVolume, List, RepairVolume, RestoreVolume, ScheduleBackups, UpdateVolume, Volume,
+    VolumeChange, parse_name,
 };
 
 /// Bytes of a request with the content of a volume.
@@ -98,8 +98,25 @@ pub async fn restore(
     Input(request): Input<RestoreVolume>,
 ) -> Result<Tagged<Volume>> {
     let (tenant, name) = shared.names(&write.caller, "volume", &path)?;
-    let from = VolumeChange::Restore(parse_name("snapshot", &request.snapshot)?);
+    let from = VolumeChange::Restore { from: parse_name("snapshot", &request.snapshot)?, group: request.group };
     let volume = shared.backend.change_volume(&write, &tenant, &name, from).await?;
+    Ok(Tagged::ok(volume.revision, volume))
+}
+
+/// Resume a damaged volume and its placement group from their copies. The repair is complete when `damage` is absent and
+/// `ready` is true.
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/repair", tag = "volumes",
+    request_body = RepairVolume,
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 200, body = Volume))))]
+pub async fn repair(
+    State(shared): State<Shared>,
+    write: Write,
+    At(path): At<Names>,
+    Input(request): Input<RepairVolume>,
+) -> Result<Tagged<Volume>> {
+    let (tenant, name) = shared.names(&write.caller, "volume", &path)?;
+    let volume = shared.backend.change_volume(&write, &tenant, &name, VolumeChange::Repair(request)).await?;
     Ok(Tagged::ok(volume.revision, volume))
 }
 

@@ -133,6 +133,7 @@ pub const RULES: &[Rule] = &[
     rule("create", "volume", USE, &["POST /v1/tenants/{tenant}/volumes"]),
     rule("update", "volume", USE, &["PATCH /v1/tenants/{tenant}/volumes/{name}"]),
     rule("restore", "volume", USE, &["POST /v1/tenants/{tenant}/volumes/{name}/restore"]),
+    rule("repair", "volume", USE, &["POST /v1/tenants/{tenant}/volumes/{name}/repair"]),
     rule("move", "volume", USE, &["POST /v1/tenants/{tenant}/volumes/{name}/move"]),
     rule("delete", "volume", USE, &["DELETE /v1/tenants/{tenant}/volumes/{name}"]),
     rule(

@@ -36,6 +36,9 @@ pub struct ProjectFolder {
     /// Paths in the folder that `sync` deletes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<String>,
+    /// Fingerprints of the files in the archive, by path. Later plans return them as `copied`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fingerprints: Option<BTreeMap<String, String>>,
 }
 
 /// A compose file with what it names.
@@ -89,6 +92,10 @@ pub struct UpOptions {
     pub left_out: Vec<String>,
     /// Copy folders also into volumes that have content.
     pub sync: bool,
+    /// With `sync`, delete previously copied files that a folder in `files` no longer has, except below `.git` and
+    /// `node_modules`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub sync_delete: bool,
     /// The operation ends when all services are ready, and not when they are started.
     pub wait: bool,
     /// Replace machines though the plan names losses.
@@ -200,6 +207,12 @@ pub struct PlannedFolder {
     pub volume_id: Option<String>,
     /// The volume needs the whole folder.
     pub empty: bool,
+    /// The cluster records the `fingerprints` of copied files.
+    #[serde(default)]
+    pub tracked: bool,
+    /// Fingerprints of the files that were copied, by path; absent if they are unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copied: Option<BTreeMap<String, String>>,
     /// Bytes of the volume; 0 for one without a size.
     pub size_bytes: u64,
     /// The users as whom its services run.
@@ -217,6 +230,9 @@ pub struct DeploymentPlan {
     pub changes: Vec<PlannedChange>,
     /// The folders that services mount.
     pub folders: Vec<PlannedFolder>,
+    /// The volume mounts of each service of a project.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub mounts: BTreeMap<String, Vec<String>>,
     /// Data on the disks of machines that would be lost, each as `MACHINE:PATH`.
     pub losses: Vec<String>,
     /// Remarks about the file: keys that have no effect.

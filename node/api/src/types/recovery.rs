@@ -30,6 +30,15 @@ pub struct Recovery {
     pub silent_ms: Option<u64>,
     /// Names of the nodes that are given up.
     pub dead: Vec<String>,
+    /// Volumes and snapshots without a copy on a remaining node, as `tenant/name`.
+    #[serde(default)]
+    pub lost_volumes: Vec<String>,
+    /// Volumes that fail over to a copy and lose the writes since their last sync.
+    #[serde(default)]
+    pub reverted_volumes: Vec<String>,
+    /// Machines that cannot start because their volume, disk or pinned node is gone.
+    #[serde(default)]
+    pub blocked_machines: Vec<String>,
     /// Names of other nodes that have a copy of the ledger. They follow by themselves.
     pub survivors: Vec<String>,
 }

@@ -81,6 +81,9 @@ pub struct UsageReport {
     pub budgets: Vec<Budget>,
     /// A node has not answered, so its last hours may be missing.
     pub partial: bool,
+    /// Hours of this month whose usage was lost when the cluster was restored from a backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_hours: Option<u32>,
 }
 
 /// Millionths as a decimal number, with two digits behind the point or as many as it needs.

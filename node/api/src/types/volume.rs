@@ -44,6 +44,9 @@ pub struct CreateVolume {
     /// It is a snapshot of that one: nobody writes to it, and the other can be given its content back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub snapshot: bool,
+    /// Also snapshot the other volumes of the placement group at the same instant, as `NAME-VOLUME`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub group: bool,
     /// A directory of a node's host that is the volume: it has no size, copies or backups. Operators only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_path: Option<String>,
@@ -78,6 +81,33 @@ pub struct UpdateVolume {
 pub struct RestoreVolume {
     /// Name of the snapshot.
     pub snapshot: String,
+    /// Restore all volumes of a group snapshot (true) or only this one (false). Required for group snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<bool>,
+}
+
+/// A request to repair a damaged volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RepairVolume {
+    /// Keep the damaged content and overwrite the copies with it, instead of resuming from a copy.
+    #[serde(default)]
+    pub accept_damage: bool,
+}
+
+/// Damage to a volume's primary, and the effect of resuming from a copy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct VolumeDamage {
+    /// A description of the damage.
+    pub reason: String,
+    /// Only some blocks are corrupt, so the damage can be accepted.
+    pub mountable: bool,
+    /// Other volumes of the placement group that would resume from their copies too.
+    pub rolled_back: Vec<String>,
+    /// Volumes of the group that have no copy and would keep their newer content.
+    pub uncopied: Vec<String>,
 }
 
 /// A place for backups, with what it takes to write there. It does not take the key by which they are read.
@@ -120,6 +150,9 @@ impl fmt::Debug for BackupPlace {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BackUpVolume {
+    /// Back up all volumes of the placement group at one instant.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub group: bool,
     /// Where to.
     pub place: BackupPlace,
     /// Keep the last so many backups of the volume there, and remove others; absent keeps all.
@@ -139,6 +172,9 @@ pub struct BackUpVolume {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ScheduleBackups {
+    /// Back up all volumes of the placement group at one instant.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub group: bool,
     /// Where to; absent ends it. The ledger keeps this encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<BackupPlace>,
@@ -195,7 +231,14 @@ pub enum VolumeChange {
     /// Change it.
     Update(UpdateVolume),
     /// Give it a snapshot's content.
-    Restore(Name),
+    Restore {
+        /// The snapshot.
+        from: Name,
+        /// See [`RestoreVolume::group`].
+        group: Option<bool>,
+    },
+    /// Repair damage.
+    Repair(RepairVolume),
     /// Set or end the schedule of its backups.
     Schedule(ScheduleBackups),
     /// Delete it.
@@ -213,6 +256,7 @@ impl CreateVolume {
             every_ms,
             of: None,
             snapshot: false,
+            group: false,
             host_path: None,
             node: None,
             nfs: None,
@@ -253,11 +297,27 @@ impl CreateVolume {
         model::check_volume(new.size_bytes, new.copies, new.every_ms)?;
         new.check_outside()?;
         let of = new.of.as_deref().map(|of| parse_name("of", of)).transpose()?;
+        if new.group && !new.snapshot {
+            return Err(Failure::invalid("group", "true", "only together with snapshot"));
+        }
         if new.snapshot && of.is_none() {
             return Err(Failure::invalid("of", "", "the volume that a snapshot is of"));
         }
         Ok((parse_name("name", &new.name)?, VolumeChange::Create { new, of }))
     }
+}
+
+/// Error code of a restore whose snapshot is still moving to the volume's node. Repeat the request.
+pub const SNAPSHOT_IN_TRANSIT: &str = "snapshot-in-transit";
+
+/// The expected result of deleting a volume now.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct DeletionForecast {
+    /// A reachable node would retain the content.
+    pub restorable: bool,
+    /// An explanation to show before the deletion.
+    pub message: String,
 }
 
 /// A copy of a volume on another node.
@@ -317,6 +377,9 @@ pub struct Volume {
     /// It had a content, and no node of the cluster has it any more.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
+    /// Set while the primary is damaged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<VolumeDamage>,
     /// Copies on other nodes, as asked.
     pub copies_wanted: u32,
     /// Time between two rounds of copies, milliseconds.
@@ -326,9 +389,21 @@ pub struct Volume {
     /// Name of the volume that it is a snapshot of; its id when that is gone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot_of: Option<String>,
+    /// Names of all snapshots of its group snapshot, including itself.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub snapshot_group: Vec<String>,
+    /// Its backup schedule covers all volumes of its placement group.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backup_group: bool,
     /// How it is backed up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<VolumeBackups>,
+    /// The expected result of a deletion. Present only when a single volume is read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_delete: Option<DeletionForecast>,
+    /// Increases with each move, failover and restore. A restore succeeded if the volume becomes ready in the same epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<u64>,
     /// Names of the machines that use it.
     pub machines: Vec<String>,
     /// When it was made.
@@ -351,7 +426,7 @@ mod tests {
         let scheduled: ScheduleBackups = serde_json::from_str("{}").unwrap();
         assert_eq!(
             scheduled,
-            ScheduleBackups { place: None, every_ms: 86_400_000, keep: 7, before: vec![], after: vec![] }
+            ScheduleBackups { place: None, every_ms: 86_400_000, keep: 7, before: vec![], after: vec![], group: false }
         );
         let lost = CreateVolume { snapshot: true, ..CreateVolume::named("before") };
         assert_eq!(lost.into_domain().unwrap_err().refusal.field.as_deref(), Some("of"));

@@ -108,7 +108,7 @@ pub fn unsent(
     if cursor < state.audit_oldest() && [Topic::Alarms, Topic::Events, Topic::Audit].into_iter().any(gets) {
         let (words, oldest) =
             ("this sink was away for too long, and has missed messages".to_owned(), state.audit_oldest());
-        messages.push((cursor + 1, notice(id(oldest) + "-gap", state.settings.at_ms, "gap", &record.key.name, words)));
+        messages.push((cursor + 1, notice(id(oldest) + "-gap", state.now_ms(), "gap", &record.key.name, words)));
     }
     for entry in entries.iter().filter(|entry| entry.index <= read_to) {
         // An earlier tenant of that name was somebody else's.
@@ -118,8 +118,9 @@ pub fn unsent(
         {
             continue;
         }
+        let at_ms = state.time_of(entry.at_ms);
         if gets(Topic::Audit) && has_kind(sink, &entry.verb) {
-            messages.push((entry.index, of_audit(id(entry.index), entry)));
+            messages.push((entry.index, Message { at_ms, ..of_audit(id(entry.index), entry) }));
         }
         let Some(event) = told(entry, |node| state.name_of(node)).map(Event::from) else { continue };
         let topic = match entry.verb.as_str() {
@@ -132,7 +133,7 @@ pub fn unsent(
             Some(redaction) => redaction.event(event, is_own),
             None => event,
         };
-        messages.push((entry.index, of_event(id(entry.index), topic, event)));
+        messages.push((entry.index, of_event(id(entry.index), topic, Event { at_ms, ..event })));
     }
     let is_billed =
         |it: &&UsageRecord| record.key.tenant.is_none() || state.line_of(it).tenant.parse().is_ok_and(|of| is_own(&of));

@@ -133,6 +133,7 @@ impl<'a> Bill<'a> {
             lines,
             budgets: self.budgets().filter(|(noted, _)| is_wanted(noted)).map(|(_, budget)| budget).collect(),
             partial: false,
+            missing_hours: self.state.settings.later.usage_gaps.get(&self.month).copied(),
         }
     }
 }

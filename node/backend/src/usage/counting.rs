@@ -76,8 +76,13 @@ impl NodeBackend {
         // Tenants get these records, and do not learn which nodes there are.
         let by = blake3::hash(&cluster.me.0).to_hex()[..10].to_owned();
         let leads = elapsed_ms.filter(|ms| *ms < LEADING_MS_MAX && cluster.ledger.status().part == RaftRole::Leader);
-        let mut sample =
-            Sample { now_ms: cluster.ledger.now_ms(), wall_ms: cluster.now_ms(), elapsed_ms, ..Sample::default() };
+        let mut sample = Sample {
+            now_ms: cluster.ledger.now_ms(),
+            stamp_ms: cluster.ledger.stamp_ms(),
+            wall_ms: cluster.now_ms(),
+            elapsed_ms,
+            ..Sample::default()
+        };
         let mut here: BTreeSet<String> = listed.iter().map(|it| source(it.id, it.epoch)).collect();
         cluster.ledger.read(|state| {
             let up = listed.iter().filter_map(|it| running(state.machines.get(&it.id)?, it, *meters.get(&it.id)?));

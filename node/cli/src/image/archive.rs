@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use smartnode_api::client::segment;
 use smartnode_api::types::Image;
 use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_storage::{TOO_LARGE, TOO_LARGE_HINT, is_too_large};
 use tokio_util::io::ReaderStream;
 
 use crate::files::{Unfinished, cannot};
@@ -37,6 +39,10 @@ fn content(file: &str) -> Result<BoxStream<'static, io::Result<Bytes>>> {
         return Ok(ReaderStream::with_capacity(tokio::io::stdin(), PIECE_BYTES).boxed());
     }
     let mut opened = File::open(file).map_err(|error| cannot("read", Path::new(file), &error))?;
+    let mut head = [0; 512];
+    if opened.read_exact_at(&mut head, 0).is_ok() && is_too_large(&head, opened.metadata()?.len()) {
+        return Err(CliError::new(Exit::Usage, format!("{file}: {TOO_LARGE}")).hint(TOO_LARGE_HINT));
+    }
     let pieces = std::iter::from_fn(move || {
         let mut piece = vec![0; PIECE_BYTES];
         match opened.read(&mut piece) {

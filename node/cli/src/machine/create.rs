@@ -18,7 +18,7 @@ use crate::environment::{self, variable};
 use crate::image::{self, PullPolicy};
 use crate::inside::{InsideArgs, restart};
 use crate::session::Session;
-use crate::volume::DiskFlags;
+use crate::volume::{DiskFlags, warn_uncopied};
 use crate::waiting::{tell_trouble, wait};
 use crate::{output, secret};
 
@@ -139,6 +139,9 @@ pub async fn spec(
         false => image::ensured(session, image, args.pull).await?.map(|image| (image, None)),
     };
     let Some((image, least)) = found else { return Ok(None) };
+    if args.guest.is_vm() {
+        guest::warn_about_folders(session, &args.inside.volumes).await;
+    }
     let secrets = secret::of_spec(session, &args.inside.secrets).await?;
     if least > Some(VOLUME_BYTES) && args.inside.volumes.contains(&format!("{name}-disk-#:/")) {
         let error =
@@ -185,6 +188,7 @@ pub async fn create(
     args: MachineFlags,
     command: Vec<String>,
 ) -> Result<()> {
+    let copies = args.disk.copies();
     let Some(spec) = spec(session, (&name, image), args, command).await? else { return Ok(()) };
     let body = CreateMachine { name, spec, desired: Desired::Running };
     let collection = session.tenant_path("machines");
@@ -193,6 +197,7 @@ pub async fn create(
         made = session.write(Method::POST, &collection, &body).await;
     }
     let made = made?;
+    warn_uncopied(session, &body.spec.volumes, copies).await;
     let made = match session.waits() {
         true => wait(session, &made.name, "running").await?.unwrap_or(made),
         false => {

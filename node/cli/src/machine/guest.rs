@@ -142,6 +142,20 @@ pub async fn disk(session: &mut Session, text: &str) -> Result<Option<(String, u
     Ok(Some((name, bytes.saturating_add(bytes / 16).saturating_add(32 << 20))))
 }
 
+/// Explains that a guest does not see the files of host folders and NFS exports.
+pub async fn warn_about_folders(session: &mut Session, mounts: &[String]) {
+    for (name, _) in mounts.iter().filter_map(|mount| mount.split_once(':')) {
+        let path = session.tenant_path(&format!("volumes/{}", segment(name)));
+        let Ok(volume) = session.client.get::<Answer<smartnode_api::types::Volume>>(&path).await else { continue };
+        if let Some(folder) = volume.item.host_path.or(volume.item.nfs) {
+            session.say(&format!(
+                "warning: a virtual machine cannot mount the folder {folder}; it uses disk.raw in that folder as a \
+                 disk, and does not start without one. To create it there: truncate -s SIZE disk.raw"
+            ));
+        }
+    }
+}
+
 /// The size of the volume for a disk that needs `least`.
 pub fn volume_bytes(asked: Option<u64>, least: u64) -> Result<u64> {
     match asked {

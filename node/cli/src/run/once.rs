@@ -94,7 +94,9 @@ fn once(service: MachineSpec, typed: &MachineSpec, names_networks: bool) -> serd
     let own = MachineSpec { command, labels, networks, health, publish, domains, volumes, api: false, ..service };
     let mut spec = serde_json::to_value(own)?;
     let usual = serde_json::to_value(MachineSpec::with_image(typed.image.as_str()))?;
-    let Value::Object(typed) = serde_json::to_value(typed)? else { return serde_json::from_value(spec) };
+    let Value::Object(typed) = serde_json::to_value(typed)? else {
+        return serde_json::from_slice(spec.to_string().as_bytes());
+    };
     let is_typed = |(field, value): &(String, Value)| field != "networks" && usual.get(field) != Some(value);
     for (field, value) in typed.into_iter().filter(is_typed) {
         let is_whole = field == "command" || field == "entrypoint";
@@ -105,7 +107,11 @@ fn once(service: MachineSpec, typed: &MachineSpec, names_networks: bool) -> serd
         }
     }
     // If its node dies, the program must not begin once more elsewhere.
-    Ok(MachineSpec { restart: Restart::Never, on_loss: OnLoss::Wait, ..serde_json::from_value(spec)? })
+    Ok(MachineSpec {
+        restart: Restart::Never,
+        on_loss: OnLoss::Wait,
+        ..serde_json::from_slice(spec.to_string().as_bytes())?
+    })
 }
 
 /// The volumes of a service that one more machine can use. It gets none of those that each machine has of its own: what

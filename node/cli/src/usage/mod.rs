@@ -90,6 +90,10 @@ async fn report(session: &mut Session, month: Option<String>) -> Result<UsageRep
 /// `usage`.
 pub async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
     let report = report(session, args.month).await?;
+    if let Some(hours) = report.missing_hours {
+        let hours = fabric::human::count(hours as usize, "hour");
+        session.say(&format!("warning: usage is missing for about {hours}: the cluster was restored from a backup"));
+    }
     if report.partial {
         session.say("a node does not answer: its last hours may be missing");
     }

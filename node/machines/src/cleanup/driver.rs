@@ -29,7 +29,7 @@ pub const QUARANTINE: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The present time, for disks that are kept aside.
 pub fn moment(cluster: &Cluster) -> Moment {
-    Moment { host: cluster.clock.wall(), ledger: cluster.ledger.time() }
+    Moment { host: cluster.clock.wall(), ledger: cluster.ledger.confirmed_stamp() }
 }
 
 /// Collects garbage until the node stops.

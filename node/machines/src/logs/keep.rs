@@ -9,7 +9,7 @@ use fabric::model::{Name, Role};
 use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::{records, wire};
 use raft_store::command::{Policy, PolicyKind};
-use raft_store::state::State;
+use raft_store::state::{Ineligible, Purpose, State};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_member::asks;
 use smartnode_member::cluster::pause;
@@ -68,7 +68,17 @@ pub fn register(router: &mut Router, starting: &Starting) {
 
 async fn serve_keep(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let worker = asks::operator(peer).is_err().then_some(peer.id);
-    keep(&*started(&starting)?, worker, asks::read(&body)?).await.map(|()| Vec::new())
+    let (context, request) = (started(&starting)?, asks::read::<KeepLogsV1>(&body)?);
+    check_keeper(&context, context.cluster.me, &request.tenant)?;
+    keep(&context, worker, request).await.map(|()| Vec::new())
+}
+
+/// Refuses to retain a tenant's logs on a node that is dedicated to another tenant.
+pub(super) fn check_keeper(context: &Context, node: NodeId, tenant: &Name) -> Result<(), Refusal> {
+    match context.cluster.ledger.read(|state| state.eligibility(node, tenant, Purpose::Storage)) {
+        Err(why @ Ineligible::OtherTenant) => Err(Refusal::new(fabric::codes::NO_NODE, format!("the node {why}"))),
+        _ => Ok(()),
+    }
 }
 
 async fn serve_search(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
@@ -99,7 +109,8 @@ pub(super) async fn keep(context: &Context, worker: Option<NodeId>, mut ask: Kee
         let tenant = state.tenants.get(&ask.tenant).filter(|_| retention(state, &ask.tenant).0 > 0)?;
         Some(owner(&tenant.name, tenant.created_ms))
     });
-    let (Some(directory), now_ms) = (directory.filter(|_| !ask.chunks.is_empty()), context.cluster.now_ms()) else {
+    let (Some(directory), now_ms) = (directory.filter(|_| !ask.chunks.is_empty()), context.cluster.ledger.now_ms())
+    else {
         return Ok(());
     };
     let added = blocking(move || store.add(&directory, &ask.chunks, now_ms)).await;
@@ -129,7 +140,7 @@ pub async fn prune(context: Arc<Context>) {
         if owners.is_empty() || cluster.ledger.linearizable().await.is_err() {
             continue;
         }
-        let now_ms = cluster.now_ms().min(cluster.ledger.now_ms());
+        let now_ms = cluster.now_ms().min(cluster.ledger.time().as_millis() as u64);
         let kept = |state: &State, owner: &str| {
             let is_there =
                 |(name, made): &(Name, u64)| state.tenants.get(name).is_some_and(|it| it.created_ms == *made);

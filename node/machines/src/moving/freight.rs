@@ -191,14 +191,14 @@ pub(super) async fn bring(
         return Err(Refusal::internal("no machine is to move"));
     };
     let mut freight = Freight::open(context, party, journey.to, report(progress)).await?;
+    let can_stay_live = party.machines.len() == 1 && !crate::volumes::damage::may_roll_back(context, record);
     progress.phase("sync", SYNC);
     let ready = async {
         freight.shorten(&record.spec.options.history.moves, journey.max_outage, progress).await?;
         let noted = party.markers.iter().try_for_each(|marker| context.notes.out.add(*marker));
         noted.map_err(|error| Refusal::internal(format!("the move could not be noted on disk: {error}")))?;
         // Machines that share volumes stop together.
-        let guest =
-            if party.machines.len() == 1 { Guest::open(context, record, lead, journey.to).await? } else { None };
+        let guest = if can_stay_live { Guest::open(context, record, lead, journey.to).await? } else { None };
         freight.await_lull().await.map(|()| guest)
     };
     // A large disk may take hours, so the move can be cancelled meanwhile.

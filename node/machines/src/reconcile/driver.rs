@@ -524,6 +524,10 @@ async fn give_back(
     failure: Refusal,
     here: bool,
 ) -> Refusal {
+    // The source of this move has no usable volume either, so the machine moves on from here to another copy.
+    let has_moved = record.placement.is_some_and(|placement| raft_store::state::unsettled(&placement).is_some());
+    let moves_on = has_moved && failure.code == volumes::damage::LOST;
+    let here = here || (moves_on && context.hosting.runtime.persist(record.id).await.is_ok());
     let doubled = BACKOFF * 2u32.saturating_pow(record.failures.min(16));
     let back_off_ms = doubled.min(BACKOFF_MAX).as_millis() as u64;
     // It is read by people who do not know which node that was.

@@ -63,6 +63,8 @@ pub struct Running {
 pub struct Sample {
     /// The cluster's time.
     pub now_ms: u64,
+    /// The ledger's stamp, which distinguishes a tenant from an earlier one with the same name.
+    pub stamp_ms: u64,
     /// The host's.
     pub wall_ms: u64,
     /// Since the last sample, by a steady clock; none for the first one of a daemon.
@@ -139,7 +141,7 @@ impl UsageMeter {
     /// Counts a sample. Closes all records if the hour is over, and otherwise those for which `has_left` is true. Returns whether
     /// it has closed any.
     pub fn count(&mut self, sample: Sample, has_left: impl Fn(&UsageRecord) -> bool) -> bool {
-        let Sample { now_ms, wall_ms, elapsed_ms, running, others } = sample;
+        let Sample { now_ms, stamp_ms, wall_ms, elapsed_ms, running, others } = sample;
         let hour = now_ms / HOUR_MS;
         let gap_ms = if self.head.wall_ms == 0 {
             STARTING_MS
@@ -163,9 +165,9 @@ impl UsageMeter {
             self.head
                 .counters
                 .insert(machine.id.0, [machine.started_ms, cpu_micros.max(floor[1]), network_bytes.max(floor[2])]);
-            self.add(machine.billable, &amounts, now_ms);
+            self.add(machine.billable, &amounts, stamp_ms);
         }
-        others.into_iter().for_each(|(billable, amounts)| self.add(billable, &amounts, now_ms));
+        others.into_iter().for_each(|(billable, amounts)| self.add(billable, &amounts, stamp_ms));
         self.head.wall_ms = wall_ms;
         if has_room {
             let is_over = is_over && self.head.hour != hour;

@@ -40,7 +40,14 @@ impl Machine {
     }
 
     fn sample(&self, now_ms: u64, elapsed_ms: Option<u64>) -> Sample {
-        Sample { now_ms, wall_ms: now_ms, elapsed_ms, running: vec![self.running.clone()], others: Vec::new() }
+        Sample {
+            now_ms,
+            stamp_ms: now_ms,
+            wall_ms: now_ms,
+            elapsed_ms,
+            running: vec![self.running.clone()],
+            others: Vec::new(),
+        }
     }
 }
 
@@ -85,6 +92,7 @@ fn a_month_of_a_thousand_machines_is_what_they_have_counted_themselves() {
             let running = machines.iter().filter(|it| it.node == node).map(|it| it.running.clone()).collect();
             let sample = Sample {
                 now_ms,
+                stamp_ms: now_ms,
                 wall_ms: now_ms,
                 elapsed_ms: (!restarts).then_some(STEP_MS),
                 running,

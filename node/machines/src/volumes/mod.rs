@@ -7,8 +7,9 @@
 //! | a machine is placed | it gets a node that has its volumes, or the newest copies if their home is dead | [`near`] |
 //! | it starts | each volume begins its epoch, and its device is given to the machine | [`ready`] |
 //! | one of its volumes is a folder of the host, or on an NFS server | it gets that instead of a device | [`outside`] |
-//! | it runs | the copies of its volumes are updated every few seconds | [`copier`], [`holders`], [`following`] |
+//! | it runs | the copies of its volumes are updated every few seconds, all at one instant | [`copier`], [`sets`], [`holders`], [`following`] |
 //! | it moves | its volumes go along | [`travel`] |
+//! | a volume is damaged | the ledger records that, and nothing is sent or started until it is repaired | [`damage`] |
 //! | its node has lost one of its volumes | it moves to the newest copy | [`astray`] |
 //! | a volume's node is drained, and no machine takes the volume along | it is sent to another node | [`leaving`], [`carry`] |
 //! | a volume is deleted, or continues elsewhere with a copy | its old content is kept for seven days | [`kept`] |
@@ -34,7 +35,10 @@ pub mod backup;
 pub mod carry;
 pub mod copier;
 pub mod copying;
+pub mod damage;
+mod deletion;
 pub mod following;
+mod group_snapshot;
 pub mod holders;
 pub mod keeper;
 pub mod kept;
@@ -44,6 +48,7 @@ pub mod outside;
 pub mod ready;
 pub mod seen;
 pub mod serve;
+pub mod sets;
 pub mod sizes;
 pub mod travel;
 pub mod wanting;
@@ -52,6 +57,7 @@ pub mod wanting;
 pub async fn run(context: Arc<Context>) {
     let work = async {
         tokio::join!(
+            damage::run(&context),
             copier::run(context.clone()),
             keeper::run(context.clone()),
             backup::run(&context),
@@ -98,5 +104,5 @@ fn home_here(cluster: &Cluster, volume: &VolumeRecord) -> Option<VolumeHome> {
 /// A stamp of the present time, in an epoch.
 fn moment(context: &Context, epoch: u64) -> Stamp {
     let nonce = u64::from_le_bytes(draw(&*context.seams.entropy));
-    Stamp { epoch, at_ms: context.cluster.ledger.now_ms(), nonce }
+    Stamp { epoch, at_ms: context.cluster.ledger.stamp_ms(), nonce }
 }

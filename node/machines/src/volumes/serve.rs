@@ -82,7 +82,7 @@ async fn serve_holders(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<
     let may_ask = |home: VolumeHome| home.node == peer.id;
     let volume = volume.filter(|volume| peer.role == Role::Voter || volume.home.is_some_and(may_ask));
     let volume = volume.ok_or_else(|| Refusal::new("not-ready", "this node does not know the volume yet"))?;
-    Ok(wire::encode(&HoldersAnswerV1 { nodes: holders::of(&context.cluster, &volume, unfit).await? }))
+    Ok(wire::encode(&HoldersAnswerV1 { nodes: holders::choose_locally(&context.cluster, &volume, &unfit) }))
 }
 
 async fn serve_copy(starting: Starting, request: StreamRequest) {

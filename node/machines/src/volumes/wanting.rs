@@ -36,7 +36,7 @@ pub fn here(cluster: &Cluster, hosting: &Hosting, most: usize) -> Vec<VolumeSeen
         let here = state.volumes_on(cluster.me).filter(|volume| home_here(cluster, volume).is_some());
         here.filter(|volume| volume.copies_wanted > 0 || problems.contains_key(&volume.id)).cloned().collect()
     });
-    let now_ms = cluster.ledger.now_ms();
+    let now_ms = cluster.ledger.stamp_ms();
     let told = volumes.iter().filter_map(|volume| {
         let (problem, known) = (problems.remove(&volume.id), hosting.copying.of(volume.id));
         let is_short = shortfall(volume, (&known.all, known.short_since_ms), now_ms, |_| String::new()).is_some();
@@ -72,7 +72,7 @@ pub async fn at(cluster: &Cluster, hosting: &Hosting, homes: BTreeSet<NodeId>) -
     let told: BTreeMap<VolumeId, VolumeSeen> = told.map(|seen| (seen.volume, seen)).collect();
     let volumes: Vec<VolumeRecord> =
         cluster.ledger.read(|state| told.keys().filter_map(|id| state.volumes.get(id).cloned()).collect());
-    let now_ms = cluster.ledger.now_ms();
+    let now_ms = cluster.ledger.stamp_ms();
     let name_of = |node| cluster.node_name(node);
     let found = volumes.into_iter().filter_map(|volume| {
         let seen = told.get(&volume.id)?;

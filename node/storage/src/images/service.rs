@@ -450,6 +450,8 @@ fn not_taken(error: &TakeError) -> Refusal {
             "invalid",
             "disks are qcow2, raw, VMDK, VHDX, VHD, VDI, OVA or ISO; qemu-img convert makes one file of several",
         ),
+        TakeError::Unsupported { hint, .. } => told("invalid", hint),
+        TakeError::DiskImage(_) => told("invalid", "download or copy the file again, and compare its checksum"),
         TakeError::Choice(_) => told("invalid", "name the image as the archive does"),
         TakeError::Store(_) | TakeError::Layer(LayerReadError::Store(_)) => {
             told("image", "has the node's disk room? smartnode node list")

@@ -89,7 +89,7 @@ fn forget_commit(place: &VolumeDir) -> io::Result<()> {
 
 /// Applies a complete round to an image.
 fn take(place: &VolumeDir, image: File, checksums: &mut Checksums, commit: &CommitV1) -> io::Result<()> {
-    round::apply(place, &image, checksums, commit)?;
+    round::apply(place, &image, commit, |first, count, bytes| checksums.record(first, count, bytes))?;
     checksums.advance(commit.stamp)?;
     place.set_note_of(VolumeNote { epoch: commit.stamp.epoch, stamp: Some(commit.stamp) }, image)
 }

@@ -17,7 +17,6 @@ use fabric::ids::Digest;
 use fabric::wire;
 
 use super::blocks::BLOCK;
-use super::checksums::Checksums;
 use super::decision;
 use super::image::PIECE;
 use super::messages::{CommitV1, PartV1, PrepareV1, Stamp, TakenV1};
@@ -221,7 +220,12 @@ pub fn sealed(place: &VolumeDir, since: Option<Stamp>) -> io::Result<Option<Comm
 ///
 /// # Errors
 /// When the disk fails.
-pub fn apply(place: &VolumeDir, image: &File, checksums: &Checksums, commit: &CommitV1) -> io::Result<()> {
+pub fn apply(
+    place: &VolumeDir,
+    image: &File,
+    commit: &CommitV1,
+    on_write: impl Fn(u64, u32, Option<&[u8]>) -> io::Result<()>,
+) -> io::Result<()> {
     if image.metadata()?.len() < commit.size_bytes {
         image.set_len(commit.size_bytes)?;
         // Flushed before a superblock with the new size is written: otherwise the image might look truncated.
@@ -233,7 +237,7 @@ pub fn apply(place: &VolumeDir, image: &File, checksums: &Checksums, commit: &Co
         match entries.next()? {
             Some(Entry::Part { first, count, bytes }) => {
                 write(image, first, count, bytes.as_deref())?;
-                checksums.record(first, count, bytes.as_deref())?;
+                on_write(first, count, bytes.as_deref())?;
             }
             Some(Entry::Since(_)) => {}
             Some(Entry::Seal(_)) | None => return Ok(()),
@@ -276,7 +280,7 @@ mod tests {
         round.seal(&CommitV1 { stamp: stamp(3), ..commit }).unwrap();
         assert_eq!(sealed(&place, Some(stamp(2))).unwrap().unwrap().stamp, stamp(3));
         let image = File::options().read(true).write(true).create_new(true).open(place.file("image")).unwrap();
-        apply(&place, &image, &Checksums::open(&place, None).unwrap(), &commit).unwrap();
+        apply(&place, &image, &commit, |_, _, _| Ok(())).unwrap();
         let content = fs::read(place.file("image")).unwrap();
         assert_eq!((content.len(), content[9 * BLOCK as usize], content[0]), (1 << 20, 8, 0));
 

@@ -94,7 +94,7 @@ fn ails(name: &str, seen: &NodeSeen, now_ms: u64) -> Vec<(&'static str, String, 
     if let Some(ahead_ms) = seen.ailing.clock_ahead_ms {
         let side = if ahead_ms > 0 { "ahead of" } else { "behind" };
         let by = human::duration(Duration::from_millis(ahead_ms.unsigned_abs()));
-        all.push(("clock", format!("its clock is {by} {side} that of others"), there("timedatectl set-ntp true")));
+        all.push(("clock", format!("its clock is {by} {side} the cluster's"), there("timedatectl set-ntp true")));
     }
     if let Some(ends_ms) = seen.ailing.certificate_ends_ms {
         let words = match ends_ms.checked_sub(now_ms) {

@@ -14,6 +14,7 @@ pub mod look;
 mod machines;
 pub mod news;
 pub mod own;
+mod placement;
 pub mod policies;
 mod services;
 mod tenants;
@@ -139,6 +140,7 @@ pub fn unwell(wished: &State, observed: &Observed, now_ms: u64) -> Unwell {
     troubles.extend(machines::troubles(wished, faults));
     troubles.extend(services);
     troubles.extend(volumes::troubles(wished, observed, now_ms));
+    troubles.extend(placement::troubles(wished));
     troubles.extend(certificates::troubles(wished, now_ms));
     troubles.extend(tenants::troubles(wished));
     troubles.extend(policies::troubles(wished, now_ms));

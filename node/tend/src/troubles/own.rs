@@ -28,6 +28,10 @@ const CLOCK_AHEAD_MS: i64 = 1_000;
 const VOLUMES_MAX: usize = 16;
 /// Pause between two looks at clock and certificate.
 const HOST_LOOK: Duration = Duration::from_secs(60);
+/// Interval at which the host's clock is compared with cluster time, which needs no RPC.
+const SKEW_INTERVAL: Duration = Duration::from_secs(2);
+/// A larger difference from cluster time is reported at once.
+const SKEW_MS: i64 = 5_000;
 /// A certificate is reported once its renewal has been due for so long.
 const RENEWED_WITHIN: Duration = Duration::from_secs(3_600);
 /// The feature level from which on every node reads these reports, and the ledger notes problems.
@@ -88,13 +92,19 @@ pub fn told(cluster: &Cluster, hosting: &Hosting) -> Ailing {
 
 /// Looks at clock and certificate until the node stops.
 pub async fn watch_host(cluster: Cluster, hosting: Hosting, disk: std::sync::Arc<dyn Disk>) {
+    let (mut checked, mut was_skewed) = (cluster.clock.boottime(), false);
     loop {
         tokio::select! {
             biased;
             () = cluster.shutdown.cancelled() => return,
-            () = tokio::time::sleep(HOST_LOOK) => {}
+            () = tokio::time::sleep(SKEW_INTERVAL) => {}
         }
-        let ahead = clock::ahead_ms(&cluster).await.filter(|ahead| ahead.abs() > CLOCK_AHEAD_MS);
+        let skew = Some(cluster.ledger.clock_skew_ms()).filter(|ms| ms.abs() > SKEW_MS);
+        if skew.is_some() == was_skewed && cluster.clock.boottime() < checked + HOST_LOOK {
+            continue;
+        }
+        (checked, was_skewed) = (cluster.clock.boottime(), skew.is_some());
+        let ahead = skew.or(clock::ahead_ms(&cluster).await.filter(|ahead| ahead.abs() > CLOCK_AHEAD_MS));
         // Whole seconds: each change is a message to all nodes.
         let clock_ahead_ms = ahead.map(|ahead| ahead / 1_000 * 1_000);
         let certificate_ends_ms = ends_unrenewed(&*disk, cluster.clock.wall());

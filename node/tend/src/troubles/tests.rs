@@ -24,7 +24,8 @@ fn cluster() -> (State, Observed) {
     let (mut wished, mut observed) = (State::default(), Observed::default());
     for number in 1..=3 {
         let name = format!("n{number}").parse().unwrap();
-        let record = NodeRecord::new((node(number), [number; 32]), name, Role::Voter);
+        let mut record = NodeRecord::new((node(number), [number; 32]), name, Role::Voter);
+        record.capacity = fixtures::candidate(number).declared;
         wished.nodes.insert(record.id, record);
         let seen = NodeSeen { liveness: Liveness::Alive, since_ms: 0, said: None, ailing: Ailing::default() };
         observed.nodes.insert(node(number), seen);
@@ -334,7 +335,7 @@ fn a_node_that_is_short_of_something_says_of_what() {
     let full = Capacity { disk_bytes: 0, ..capacity };
     assert!(says(NodeState { free: full, ..well.clone() }, none()).contains("its disk is nearly full"));
     let clock = says(well.clone(), Ailing { clock_ahead_ms: Some(-5_000), ..none() });
-    assert!(clock.contains("its clock is 5.0s behind that of others -> on n1: timedatectl set-ntp true"));
+    assert!(clock.contains("its clock is 5.0s behind the cluster's -> on n1: timedatectl set-ntp true"));
     let certificate = says(well, Ailing { certificate_ends_ms: Some(NOW + 86_400_000), ..none() });
     assert!(certificate.contains("its certificate ends in 1d 0h, and was not renewed"));
 }

@@ -6,19 +6,24 @@ mod audit;
 mod authorize;
 mod certificates;
 mod cluster;
+mod damage;
 mod deployments;
 mod disks;
+mod eligibility;
+mod group_snapshots;
 mod groups;
 mod homes;
 mod machines;
 mod moving;
 mod networks;
 mod nodes;
+mod origins;
 mod outside;
 mod placing;
 mod policies;
 mod random;
 mod reach;
+mod restores;
 mod secrets;
 mod services;
 mod settings;
@@ -487,4 +492,9 @@ pub fn routes(to: &[&str]) -> Policy {
     Policy::Routes(
         to.iter().filter_map(|text| text.split_once('/')).map(|(tenant, it)| (name(tenant), name(it))).collect(),
     )
+}
+
+pub(crate) fn set_origin(volume: &str, change: OriginChange) -> Command {
+    let request = SetOrigin { tenant: name("default"), name: name(volume), change };
+    Command::Volume(Box::new(VolumeCommand::SetOrigin(Box::new(request))))
 }

@@ -124,13 +124,14 @@ fn volume_command() -> impl Strategy<Value = Command> {
             copies: copies.into_iter().map(node_id).collect()
         }),
         1 => small().prop_map(|n| Forget { volume: VolumeId([n; 16]) }),
+        1 => small().prop_map(|n| PassRetention { volume: VolumeId([n; 16]) }),
         2 => (tenant(), 0u64..40).prop_map(|(name, gib)| LimitTenant {
             name,
             parent: None,
             quota: Quota::default(),
             volume_bytes: gib * GIB
         }),
-        2 => (small(), epoch()).prop_map(|(n, epoch)| Lost { volume: VolumeId([n; 16]), epoch }),
+        6 => damage_command(),
         2 => (small(), epoch(), small())
             .prop_map(|(n, epoch, to)| Rehome { volume: VolumeId([n; 16]), epoch, to: node_id(to) }),
         2 => (small(), tenant(), volume(), small()).prop_map(|(n, tenant, name, node)| RestoreKept(Box::new(
@@ -157,6 +158,19 @@ fn volume_command() -> impl Strategy<Value = Command> {
         }),
     ];
     asked.prop_map(|command| Command::Volume(Box::new(command)))
+}
+
+fn damage_command() -> impl Strategy<Value = crate::command::VolumeCommandV1> {
+    use crate::command::VolumeCommandV1::*;
+    prop_oneof![
+        (small(), epoch(), any::<bool>()).prop_map(|(n, epoch, is_mountable)| {
+            Damaged { volume: VolumeId([n; 16]), epoch, reason: Some("corrupt".into()), is_mountable }
+        }),
+        (tenant(), volume(), any::<bool>(), small()).prop_map(|(tenant, name, accept_damage, to)| {
+            Repair { tenant, name, accept_damage, to: Some(node_id(to)), expected_revision: None }
+        }),
+        (small(), epoch()).prop_map(|(n, epoch)| Lost { volume: VolumeId([n; 16]), epoch }),
+    ]
 }
 
 fn domains() -> impl Strategy<Value = Vec<String>> {
@@ -286,6 +300,7 @@ fn setting_command() -> impl Strategy<Value = Command> {
             expected_revision
         }),
         any::<bool>().prop_map(|is_on| SettingAsk::BackUp { plan: is_on.then(|| Box::new(backup_plan("s3://b"))) }),
+        (0u64..2_000_000).prop_map(|time_ms| SettingAsk::CorrectTime { time_ms }),
         proptest::option::of(0u64..9).prop_map(|made_ms| SettingAsk::BackedUp { made_ms, problem: None }),
     ];
     let troubles = (small(), any::<bool>()).prop_map(|(n, begins)| trouble(&format!("m{n}"), begins));
@@ -474,6 +489,7 @@ fn informed(state: &State, mut command: Command, actor: &mut Actor) -> Command {
         }
         Volume(command) => {
             if let VolumeCommandV1::Settle { volume, epoch, .. }
+            | VolumeCommandV1::Damaged { volume, epoch, .. }
             | VolumeCommandV1::Lost { volume, epoch }
             | VolumeCommandV1::Rehome { volume, epoch, .. } = &mut **command
                 && let Some(known) = state.volumes.values().find(|known| known.home.is_some())

@@ -1,5 +1,6 @@
 //! Tests that take minutes, with programs that people run: `make proofs`.
 
+mod cold_start;
 mod console;
 mod databases;
 mod guests;

@@ -131,7 +131,7 @@ async fn image_modified_at_rest_is_sent_only_after_the_damage_is_accepted() {
         image(&pair.primary).set_modified(later).unwrap();
     };
     touch(&pair);
-    pair.sync(0).await.expect("a new modification time alone is no damage");
+    pair.sync(0).await.expect("a new modification time alone is not damage");
     flip(&pair.primary);
     touch(&pair);
     assert!(matches!(pair.sync(0).await, Err(VolumeError::Damaged(_))));
