@@ -263,8 +263,7 @@ impl Nodes {
 
     /// The database has to run only if the faults have left one node with all its volumes.
     fn machine_violations(&self, up: &[HostId], ledger: &Ledger) -> Vec<String> {
-        let must_run =
-            ledger.read(|state| !self.vaults.intact_nodes(state).is_empty() && !database::may_be_down(state));
+        let must_run = ledger.read(|state| !self.vaults.intact_nodes(state).is_empty());
         self.operators.verdict(up, ledger, &|tenant| must_run || !database::owns(tenant))
     }
 

@@ -38,6 +38,7 @@ pub mod copying;
 pub mod damage;
 mod deletion;
 pub mod following;
+mod gather;
 mod group_snapshot;
 pub mod holders;
 pub mod keeper;
@@ -62,6 +63,7 @@ pub async fn run(context: Arc<Context>) {
             keeper::run(context.clone()),
             backup::run(&context),
             astray::run(&context),
+            gather::run(&context),
             leaving::run(&context)
         )
     };

@@ -82,16 +82,6 @@ pub fn owns(tenant: &Name) -> bool {
     tenant.as_str() == TENANT
 }
 
-/// Whether the database may still be down after the calm although its data is intact. An interrupted drain can leave its
-/// volumes on different nodes until an operator moves one, and the back-off after failed starts can outlast the calm.
-pub fn may_be_down(state: &State) -> bool {
-    let volumes = commands::volumes(state);
-    let primaries: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| Some(volume.home?.node)).collect();
-    let is_backing_off = commands::machines(state).any(|it| it.failures > 0 && it.not_before_ms > state.now_ms());
-    let is_resuming = volumes.iter().any(|volume| volume.home.is_some_and(|home| home.lost || !home.settled));
-    primaries.len() > 1 || (is_backing_off && is_resuming)
-}
-
 #[derive(Debug)]
 struct Workload {
     rng: StdRng,
