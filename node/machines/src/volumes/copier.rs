@@ -218,8 +218,14 @@ async fn plan(context: &Context, volumes: Vec<VolumeRecord>, excluded: &BTreeSet
     let Some(widest) = volumes.iter().max_by_key(|volume| volume.copies_wanted) else {
         return Ok(Plan { volumes, members: Vec::new(), chosen: Vec::new() });
     };
-    let unfit = unfit(context, widest, context.cluster.ledger.stamp_ms());
-    let chosen = holders::of(&context.cluster, widest, unfit.clone()).await?;
+    let mut unfit = unfit(context, widest, context.cluster.ledger.stamp_ms());
+    let mut chosen = holders::of(&context.cluster, widest, unfit.clone()).await?;
+    let is_slow = |node: &NodeId| volumes.iter().any(|volume| context.hosting.copying.of(volume.id).is_slow(*node));
+    if chosen.len() < widest.copies_wanted as usize && unfit.iter().any(is_slow) {
+        // A copy behind a slow link is better than none.
+        unfit.retain(|node| !is_slow(node));
+        chosen = holders::of(&context.cluster, widest, unfit.clone()).await?;
+    }
     let own = |volume: &VolumeRecord| -> BTreeSet<NodeId> {
         let prefix = &chosen[..chosen.len().min(volume.copies_wanted as usize)];
         holders::taking_part(volume, prefix, &unfit).into_iter().collect()
@@ -288,6 +294,8 @@ async fn connect(context: &Context, member: &Member, node: NodeId) {
         let (volume, now_ms) = (member.volume, context.cluster.ledger.stamp_ms());
         tracing::info!(volume = %volume.short(), node = %node.short(), reason = %refusal, "failed to open a volume copy");
         context.hosting.copying.note(volume, |copies| copies.refused(node, &refusal, now_ms));
+    } else if !sets::listed(context, member.volume).contains(&node) {
+        context.hosting.copying.note(member.volume, |copies| copies.start(node));
     }
 }
 
@@ -348,13 +356,21 @@ async fn follow(context: &Context, plan: &Plan, is_current: &(dyn Fn() -> bool +
         }
         settle(context, plan, &rounds).await?;
         let pause = sets::pause(&rounds);
-        // If a node falls behind, another one may do better: the next update chooses.
-        if is_unfit || (rounds.iter().all(|round| round.behind.is_empty()) && !needs_repair(context, plan).await) {
+        let is_replaced = is_unfit && has_alternative(context, plan).await;
+        if is_replaced || (rounds.iter().all(|round| round.behind.is_empty()) && !needs_repair(context, plan).await) {
             return Ok(Update::Done { pause });
         }
         tokio::time::sleep(pause * CALM).await;
     }
     Ok(Update::Interrupted)
+}
+
+/// Whether a new plan would use other nodes. Otherwise a slow copy must continue: each update compares an incomplete copy
+/// from the start, so it would never finish.
+async fn has_alternative(context: &Context, current: &Plan) -> bool {
+    plan(context, current.volumes.clone(), &BTreeSet::new())
+        .await
+        .is_ok_and(|next| next.members.iter().zip(&current.members).any(|(next, current)| next.nodes != current.nodes))
 }
 
 /// Compares some content of the members with their copies. The order is random, because the first member may use up the

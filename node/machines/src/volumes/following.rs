@@ -124,6 +124,11 @@ impl Copies {
         &mut self.all[at]
     }
 
+    /// Lists a new copy before its first sync ends, which can take minutes on a slow link.
+    pub fn start(&mut self, node: NodeId) {
+        self.of(node);
+    }
+
     /// Notes that a node does not take part in a round, and why.
     pub fn refused(&mut self, node: NodeId, refusal: &Refusal, now_ms: u64) {
         self.of(node).lags(&refusal.code, &refusal.message, now_ms);
@@ -167,6 +172,11 @@ impl Copies {
     pub fn damaged(&mut self, node: NodeId, now_ms: u64) {
         let times = self.damaged.get(&node).map_or(0, |(times, _)| *times);
         self.damaged.insert(node, (times + 1, now_ms));
+    }
+
+    /// Whether a node's copy lags because it receives data too slowly.
+    pub fn is_slow(&self, node: NodeId) -> bool {
+        self.all.iter().any(|copy| copy.node == node && copy.lag.as_ref().is_some_and(|lag| lag.code == SLOW))
     }
 
     /// The nodes that get no copy if others can have it.
@@ -226,7 +236,10 @@ pub fn reason(copy: &CopySeen, name_of: impl Fn(NodeId) -> String) -> Option<Str
     let name = name_of(copy.node);
     let Some(lag) = &copy.lag else {
         let is_coming = copy.at_ms.is_none();
-        return is_coming.then(|| format!("{name} is getting one, {} to go", human::bytes(copy.behind)));
+        return is_coming.then(|| match copy.behind {
+            0 => format!("the first sync to {name} is in progress"),
+            bytes => format!("{name} is getting one, {} to go", human::bytes(bytes)),
+        });
     };
     Some(match lag.code.as_str() {
         FULL => format!("the disk of {name} is full"),
@@ -326,6 +339,7 @@ mod tests {
             copies.note(&[NEAR], second * 1_000, &slow);
             assert_eq!(copies.unfit(second * 1_000, 1_000).contains(&NEAR), is_unfit, "{second}");
         }
+        assert!(copies.is_slow(NEAR) && !copies.is_slow(FAR));
     }
 
     #[test]
@@ -348,6 +362,8 @@ mod tests {
         };
         assert_eq!(told(&copies, 20_000), None, "it may be there soon");
         assert_eq!(told(&copies, 40_000).unwrap(), "0 of 2 copies: no other node can take one");
+        copies.start(NEAR);
+        assert_eq!(told(&copies, 40_000).unwrap(), "0 of 2 copies: the first sync to n2 is in progress");
         copies.note(&[NEAR, FAR], 40_000, &Round { behind: [(NEAR, 3 << 20)].into(), ..Round::default() });
         copies.refused(FAR, &Refusal::new("timeout", "no answer"), 40_000);
         assert_eq!(told(&copies, 41_000).unwrap(), "0 of 2 copies: n2 is getting one, 3 MiB to go; n3 does not answer");

@@ -29,9 +29,8 @@ use crate::stream::{self, IDLE_MAX, StreamError, blocking, read_record, write_bl
 pub mod checkpoint;
 mod pause;
 
-/// Pieces that a copy compares in one message, and in one pass.
-const COMPARED: u64 = 64;
-const COMPARED_PER_PASS: u64 = 16 * COMPARED;
+/// Comparison requests in one pass.
+const COMPARISONS_PER_PASS: usize = 16;
 /// Blocks that one pass sends to a copy: 256 MiB.
 const SENT_PER_PASS: u64 = 65_536;
 /// A copy that receives fewer bytes per second counts as slow, if that lasts for `SLOW_AFTER`.
@@ -147,10 +146,13 @@ impl Replica {
 
     /// Compares some pieces of unknown state, and sends some of the missing blocks.
     async fn pass(&mut self, image: Arc<Image>, watch: &Mutex<Watch>, pieces: u64) -> Result<(), VolumeError> {
-        let end = pieces.min(self.compared.saturating_add(COMPARED_PER_PASS));
-        while self.compared < end {
-            let (first, count, from) = (self.compared, COMPARED.min(end - self.compared), image.clone());
-            let digests = blocking(move || from.digests(first, count)).await??;
+        for _ in 0..COMPARISONS_PER_PASS {
+            if self.compared >= pieces {
+                break;
+            }
+            let (first, from) = (self.compared, image.clone());
+            let digests = blocking(move || from.digests(first, from.batch_length(first, pieces))).await??;
+            let count = digests.len() as u64;
             digests.iter().zip(first..).for_each(|(digest, piece)| hold(watch).changes.rely(piece, digest));
             write_record(&mut self.pipe.writer, &CompareV1 { first, digests }).await?;
             stream::flush(&mut self.pipe.writer).await?;

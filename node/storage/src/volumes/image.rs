@@ -95,6 +95,16 @@ impl Image {
         pieces.iter().map(|piece| self.piece(*piece, blocks)).collect()
     }
 
+    /// The number of chunks from `first` up to `end` to compare in one request. Holes need no reading, so a sparse range
+    /// takes fewer round trips.
+    pub fn batch_length(&self, first: u64, end: u64) -> u64 {
+        const CHUNKS_MAX: u64 = 1_024;
+        const DATA_CHUNKS_MAX: usize = 64;
+        let end = end.min(first + CHUNKS_MAX);
+        let mut with_data = (first..end).filter(|chunk| !self.is_hole(chunk * PIECE_BYTES, (chunk + 1) * PIECE_BYTES));
+        with_data.nth(DATA_CHUNKS_MAX).unwrap_or(end) - first
+    }
+
     fn piece(&self, piece: u64, blocks: u64) -> io::Result<Digest> {
         let start = piece.saturating_mul(PIECE_BYTES);
         if start >= blocks * BLOCK || self.is_hole(start, start + PIECE_BYTES) {
@@ -131,5 +141,14 @@ mod tests {
         assert_eq!(&image.read(PIECE, 1).unwrap()[..10], b"\0\0\0\0\0data\0");
         assert!(image.read(3 * PIECE, 2).is_err(), "beyond its end");
         assert_eq!(image.pieces(&[1, u64::MAX, 0]).unwrap(), [digests[1], zeros, zeros]);
+    }
+
+    #[test]
+    fn holes_extend_a_comparison_batch() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(2_000 * PIECE_BYTES).unwrap();
+        (0..70).for_each(|chunk| file.as_file().write_all_at(b"data", chunk * PIECE_BYTES).unwrap());
+        let image = Image::open(file.path()).unwrap();
+        assert_eq!([0, 64, 1_088].map(|first| image.batch_length(first, 2_000)), [64, 1_024, 912]);
     }
 }
