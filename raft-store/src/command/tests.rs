@@ -72,7 +72,7 @@ fn samples() -> Vec<Command> {
     let of_tenants = samples_of_services().into_iter().chain(samples_of_doors()).chain(samples_of_secrets());
     let troubles = [trouble("db", true), trouble("db", false)];
     let others = samples_of_settings().into_iter().chain(troubles).chain(samples_of_level_4());
-    commands.into_iter().chain(of_tenants).chain(others).collect()
+    commands.into_iter().chain(of_tenants).chain(others).chain(samples_of_level_5()).collect()
 }
 
 fn samples_of_level_4() -> impl Iterator<Item = Command> {
@@ -81,6 +81,53 @@ fn samples_of_level_4() -> impl Iterator<Item = Command> {
         .chain(samples_of_deployments())
         .chain(samples_of_walls())
         .chain(samples_of_policies())
+}
+
+fn retained_content() -> RestoreKept {
+    RestoreKept {
+        tenant: name("sub"),
+        name: name("data"),
+        node: node_id(2),
+        kept: VolumeId([7; 16]),
+        size_bytes: 1 << 30,
+        id: VolumeId([8; 16]),
+        copies: 1,
+        every_ms: 10_000,
+        expected_revision: Some(5),
+    }
+}
+
+fn samples_of_level_5() -> impl Iterator<Item = Command> {
+    let (volume, expected_revision) = (VolumeId([6; 16]), Some(5));
+    let group =
+        |action| VolumeCommand::Group(Box::new(GroupCommand { tenant: name("sub"), name: name("data"), action }));
+    let origin =
+        |change| VolumeCommand::SetOrigin(Box::new(SetOrigin { tenant: name("sub"), name: name("data"), change }));
+    let volumes = [
+        VolumeCommand::Damaged { volume, epoch: 3, reason: Some("corrupt".into()), is_mountable: true },
+        VolumeCommand::Repair {
+            tenant: name("sub"),
+            name: name("data"),
+            accept_damage: false,
+            to: Some(node_id(2)),
+            expected_revision,
+        },
+        VolumeCommand::PassRetention { volume },
+        VolumeCommand::Undelete(Box::new(Undelete {
+            content: retained_content(),
+            snapshot_of: Some(volume),
+            backup: None,
+            backup_group: true,
+            snapshot_group: vec![volume],
+            created_ms: 9,
+        })),
+        group(GroupAction::Snapshot { sources: vec![(name("wal"), volume)], copies: 1, every_ms: 10_000 }),
+        group(GroupAction::Restore { from: name("before"), expected_revision }),
+        origin(OriginChange::Claim { project: "shop".into(), sources: vec!["data".into()] }),
+        origin(OriginChange::Manifest { offset: 1, total_bytes: 3, bytes: vec![7, 8] }),
+    ];
+    let correction = Command::Setting(Box::new(SettingAsk::CorrectTime { time_ms: 9 }));
+    volumes.into_iter().map(|command| Command::Volume(Box::new(command))).chain([correction])
 }
 
 fn samples_of_services() -> Vec<Command> {
@@ -105,17 +152,7 @@ fn samples_of_services() -> Vec<Command> {
             snapshot: false,
         })),
         Command::Volume(Box::new(VolumeCommand::Rehome { volume: VolumeId([6; 16]), epoch: 3, to: node_id(2) })),
-        Command::Volume(Box::new(VolumeCommand::RestoreKept(Box::new(RestoreKept {
-            tenant: name("sub"),
-            name: name("data"),
-            node: node_id(2),
-            kept: VolumeId([7; 16]),
-            size_bytes: 1 << 30,
-            id: VolumeId([8; 16]),
-            copies: 1,
-            every_ms: 10_000,
-            expected_revision: Some(5),
-        })))),
+        Command::Volume(Box::new(VolumeCommand::RestoreKept(Box::new(retained_content())))),
     ]
 }
 
@@ -374,6 +411,15 @@ carry-vpn-client fb0b840807
 attach-network 8c257c43f1
 put-sink 2aa1ea3261
 report-usage 404f0ac76c
+report-volume-damage 0024a7cdca
+repair-volume 66edbf755f
+forget-volume 18affea8e6
+restore-kept-volume e23bc6be6c
+create-snapshot 42ce5bf56b
+restore-volume f23e3a75fe
+set-volume-origin 6c431ee2bb
+set-volume-origin e3c8390cf5
+correct-time d18aa88730
 ";
 
 #[test]

@@ -132,6 +132,7 @@ fn volume_command() -> impl Strategy<Value = Command> {
             volume_bytes: gib * GIB
         }),
         6 => damage_command(),
+        3 => group_command(),
         2 => (small(), epoch(), small())
             .prop_map(|(n, epoch, to)| Rehome { volume: VolumeId([n; 16]), epoch, to: node_id(to) }),
         2 => (small(), tenant(), volume(), small()).prop_map(|(n, tenant, name, node)| RestoreKept(Box::new(
@@ -171,6 +172,17 @@ fn damage_command() -> impl Strategy<Value = crate::command::VolumeCommandV1> {
         }),
         (small(), epoch()).prop_map(|(n, epoch)| Lost { volume: VolumeId([n; 16]), epoch }),
     ]
+}
+
+fn group_command() -> impl Strategy<Value = crate::command::VolumeCommandV1> {
+    use crate::command::{GroupAction, GroupCommand, VolumeCommand};
+    let sources = proptest::collection::vec((volume(), small().prop_map(|n| VolumeId([n; 16]))), 0..3);
+    let action = prop_oneof![
+        sources.prop_map(|sources| GroupAction::Snapshot { sources, copies: 0, every_ms: 10_000 }),
+        volume().prop_map(|from| GroupAction::Restore { from, expected_revision: None }),
+    ];
+    (tenant(), volume(), action)
+        .prop_map(|(tenant, name, action)| VolumeCommand::Group(Box::new(GroupCommand { tenant, name, action })))
 }
 
 fn domains() -> impl Strategy<Value = Vec<String>> {
