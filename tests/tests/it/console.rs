@@ -11,6 +11,18 @@ use smartnode_tests::machines::{IDLE, IMAGE};
 const HOSTILE: &str = "<img src=x onerror=alert(1)>\u{1b}[2J\u{202e}end";
 const TERMINAL: &str = "document.querySelector('iframe').contentDocument";
 
+/// Logs a browser in by `smartnode ui`.
+pub(crate) fn open_console(cluster: &Cluster) -> Browser {
+    let mut ui = cluster.client(0, &["ui"]);
+    assert!(ui.env("BROWSER", "true").env("XDG_RUNTIME_DIR", cluster.path("")).output().unwrap().status.success());
+    let mut files = fs::read_dir(cluster.path("")).unwrap().map(|entry| entry.unwrap().path());
+    let opened = files.find(|path| path.extension().is_some_and(|it| it == "html")).expect("a page for the browser");
+    let browser = Browser::on(cluster, 0);
+    browser.open(&format!("file://{}", opened.display()));
+    browser.sees("Log out");
+    browser
+}
+
 fn a_dropped_folder_is_deployed(cluster: &Cluster, browser: &Browser) {
     let folder = cluster.path("Shop");
     fs::create_dir_all(&folder).unwrap();
@@ -97,12 +109,7 @@ fn a_form_outlives_its_session_and_another_persons_change(cluster: &Cluster, bro
 fn a_project_is_deployed_watched_and_changed_in_a_browser() {
     let cluster = Cluster::of(1, "page");
     cluster.pack(0);
-    let mut ui = cluster.client(0, &["ui"]);
-    assert!(ui.env("BROWSER", "true").env("XDG_RUNTIME_DIR", cluster.path("")).output().unwrap().status.success());
-    let mut files = fs::read_dir(cluster.path("")).unwrap().map(|entry| entry.unwrap().path());
-    let opened = files.find(|path| path.extension().is_some_and(|it| it == "html")).expect("a page for the browser");
-    let browser = Browser::on(&cluster, 0);
-    browser.open(&format!("file://{}", opened.display()));
+    let browser = open_console(&cluster);
     browser.sees("your attention");
     assert_eq!(browser.ask("location.hash"), "#/", "the code is gone from the address");
     a_dropped_folder_is_deployed(&cluster, &browser);

@@ -47,9 +47,8 @@ fn cluster_with(tag: &str, machines: &[&str], with_wal: &[&str]) -> Cluster {
     let cluster = Cluster::of(3, tag);
     cluster.pack(0);
     cluster.wait_tolerance(0);
-    for node in ["n1", "n2"] {
-        cluster.cli(0, &["node", "cordon", node]).ok();
-    }
+    cluster.say("node drain n1 --yes --wait");
+    cluster.say("node cordon n2");
     for name in machines {
         let mut flags = Vec::new();
         let wal = with_wal.contains(name).then(|| (format!("{name}-wal"), "/wal"));
@@ -160,4 +159,42 @@ fn volumes_with_a_damaged_copy_return_to_their_former_primary() {
     });
     cluster.cli(0, &["volume", "kept", "restore", retained["id"].as_str().unwrap(), "--yes", "--wait"]).ok();
     assert!(find(&image(&cluster, 2, "deleted"), GOOD).is_some());
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_move_repairs_a_corrupt_copy_and_split_volumes_are_gathered() {
+    let cluster = cluster_with("move-damage", &["db"], &["db"]);
+    let (synced_ms, _) = cluster.copied(0, "db", 0);
+    cluster.copied(0, "db", synced_ms + 2_000);
+    flip(&image(&cluster, 1, "db"));
+    cluster.say("machine move db --to n2 --wait");
+    expect_good_data(&cluster, "db", 1);
+
+    cluster.say("machine delete db --yes --wait");
+    cluster.say("volume move db-wal --to n3");
+    cluster.say("node cordon n2");
+    cluster.create(0, "db", &["--volume=db:/data", "--volume=db-wal:/wal"], IDLE);
+    expect_good_data(&cluster, "db", 2);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn the_console_names_the_cost_of_a_repair_and_performs_it() {
+    let cluster = cluster_with("console-repair", &["db"], &["db"]);
+    cluster.say("machine stop db --wait");
+    truncate(&image(&cluster, 2, "db"));
+    let browser = crate::console::open_console(&cluster);
+    browser.go("volumes/db");
+    browser.sees("This volume is damaged");
+    browser.press("Resume from copy");
+    browser.sees("rolls back all later writes to db, db-wal");
+    browser.fill("Type db to confirm", "db");
+    browser.press("Resume db from a copy");
+    poll::until("the copy is the primary", || (volume(&cluster, 0, "db")["node"] == "n2").then_some(()));
+    cluster.say("machine start db");
+    expect_good_data(&cluster, "db", 1);
+    cluster.say("machine delete db --yes --wait");
+    browser.go("do/volume-delete/db");
+    browser.sees("can be restored");
 }

@@ -10,7 +10,7 @@ use fabric::model::{MachineRecord, VolumeRecord};
 use fabric::rpc::Refusal;
 use smartnode_storage::stream::StreamError;
 use smartnode_storage::transfer::{Outgoing, Prepared, SendError};
-use smartnode_storage::volumes::{Round, VolumeError};
+use smartnode_storage::volumes::{CopyCheck, Round, VolumeError};
 use tokio::time::Instant;
 
 use super::sets::{self, Member};
@@ -159,6 +159,34 @@ impl Travelling {
         }
     }
 
+    /// Verifies and repairs an existing copy on the destination while the machine still runs. Only changes are sent to it,
+    /// so a corrupt block there would otherwise replace the good one here.
+    async fn verify_destination(&mut self, volume: VolumeId) -> Result<(), SendError> {
+        if !sets::listed(&self.context, volume).contains(&self.to) {
+            return Ok(());
+        }
+        let (mut chunk, mut failures) = (0, 0);
+        loop {
+            let reason = match self.context.hosting.volumes.check_copy(volume, self.to, chunk).await {
+                Ok(CopyCheck::Finished) => return Ok(()),
+                Ok(CopyCheck::Intact { next_chunk }) => {
+                    (chunk, failures) = (next_chunk, 0);
+                    continue;
+                }
+                Ok(CopyCheck::Corrupt) => "it has corrupt blocks".to_owned(),
+                Err(error) => error.to_string(),
+            };
+            let node = self.context.cluster.node_name(self.to);
+            tracing::warn!(volume = %volume.short(), node, reason, "failed to verify a volume copy before a move");
+            failures += 1;
+            if failures == TRIES {
+                let message = format!("failed to verify the volume copy on {node}: {reason}");
+                return Err(refused(Refusal::new("volume", message)));
+            }
+            self.approach().await?;
+        }
+    }
+
     /// Runs rounds while the machine runs: until the destination has everything as of one point in time, or more is
     /// written than the rounds can send. Gives how long the last one took.
     async fn approach(&mut self) -> Result<Duration, SendError> {
@@ -181,6 +209,9 @@ impl Outgoing for Travelling {
     async fn sync(&mut self) -> Result<Duration, SendError> {
         self.add_listed_members().await;
         self.approach().await?;
+        for index in 0..self.moving {
+            self.verify_destination(self.members[index].volume).await?;
+        }
         self.approach().await
     }
 

@@ -37,6 +37,20 @@ pub struct Compared {
     pub own: u64,
 }
 
+/// The result of verifying one batch of a copy's chunks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyCheck {
+    /// No chunk failed its checksums.
+    Intact {
+        /// The start of the next batch.
+        next_chunk: u64,
+    },
+    /// The next sync replaces the corrupt chunks.
+    Corrupt,
+    /// No chunks are left.
+    Finished,
+}
+
 /// Progress of comparing a copy.
 #[derive(Debug, Default)]
 pub struct Progress {
@@ -171,6 +185,30 @@ impl Live {
         let checked = unless(hurry, replica.check(request)).await??;
         self.replicas.insert(node, replica);
         Ok(checked)
+    }
+
+    /// Has a copy verify the next chunks that contain data, and schedules the repair of corrupt ones.
+    ///
+    /// # Errors
+    /// When the copy is disconnected, or more urgent work is waiting.
+    pub async fn check_copy(&mut self, node: NodeId, first: u64, hurry: &mut Hurry) -> Result<CopyCheck, VolumeError> {
+        let image = self.image.clone().ok_or(VolumeError::Outrun)?;
+        let batch = blocking(move || {
+            let has_data = |chunk: &u64| !image.is_hole(chunk * PIECE * BLOCK, (chunk + 1) * PIECE * BLOCK);
+            image.blocks().map(|blocks| (first..blocks.div_ceil(PIECE)).filter(has_data).take(LOOK as usize).collect())
+        });
+        let request = CheckChunksV1 { matching: Vec::new(), differing: batch.await?? };
+        let Some(last) = request.differing.last() else { return Ok(CopyCheck::Finished) };
+        let corrupt = self.check(node, &request, hurry).await?.corrupt;
+        if corrupt.is_empty() {
+            return Ok(CopyCheck::Intact { next_chunk: last + 1 });
+        }
+        let replica = self.replicas.get_mut(&node).ok_or(VolumeError::Outrun)?;
+        for chunk in request.differing.iter().filter(|chunk| corrupt.contains(chunk)) {
+            replica.behind.insert(chunk * PIECE, PIECE);
+        }
+        replica.is_damaged = true;
+        Ok(CopyCheck::Corrupt)
     }
 
     /// Compares an image that may have been modified outside its device with a copy that has just joined, from chunk

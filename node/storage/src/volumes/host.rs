@@ -20,7 +20,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use super::blocks::BLOCK;
 use super::changes::{SharedTracer, hold};
 use super::checksums::CheckChunksV1;
-use super::comparing::{Compared, Progress, SURE};
+use super::comparing::{Compared, CopyCheck, Progress, SURE};
 use super::damage::{self, Damage};
 use super::device::Device;
 use super::freeze::thaw;
@@ -521,6 +521,15 @@ impl Volumes for HostVolumes {
             self.mark_corrupt(volume, compared.own).await?;
         }
         Ok(compared)
+    }
+
+    async fn check_copy(&self, volume: VolumeId, node: NodeId, first_chunk: u64) -> Result<CopyCheck, VolumeError> {
+        if !self.handles_damage() {
+            return Ok(CopyCheck::Finished);
+        }
+        let known = self.known(volume);
+        let mut live = known.live.lock().await;
+        live.check_copy(node, first_chunk, &mut known.hurry.subscribe()).await
     }
 
     fn set_feature_level(&self, level: u32) {

@@ -53,7 +53,7 @@ mod tests;
 mod trace;
 
 pub(crate) use blocks::{BLOCK, Blocks};
-pub use comparing::Compared;
+pub use comparing::{Compared, CopyCheck};
 pub use damage::Damage;
 pub use folder::percent_used;
 pub use host::HostVolumes;
@@ -249,6 +249,15 @@ pub trait Volumes: Send + Sync {
     /// # Errors
     /// When a volume cannot be read; [`VolumeError::Outrun`] when urgent work needs one, or the request is outdated.
     async fn round_set(&self, set: &SetRound<'_>) -> Result<Vec<Round>, VolumeError>;
+
+    /// Has the joined copy on `node` verify a batch of chunks, from `first_chunk` on, against its checksums.
+    ///
+    /// # Errors
+    /// When the copy is disconnected, or urgent work needs the volume.
+    async fn check_copy(&self, volume: VolumeId, node: NodeId, first_chunk: u64) -> Result<CopyCheck, VolumeError> {
+        let _ = (volume, node, first_chunk);
+        Ok(CopyCheck::Finished)
+    }
 
     /// Compares some pieces of complete copies with the volume, if the disks have time for that. The next round repairs the
     /// differences.
