@@ -38,6 +38,8 @@ const REST: Duration = Duration::from_secs(1);
 pub const CALM: u32 = 20;
 /// From this feature level on, all nodes can compare their copies with the volume.
 const COMPARED_LEVEL: u32 = 4;
+/// A bulk transfer pauses after this time, because a round blocks moves, snapshots and the volume's other copies.
+const PASS_TIME: Duration = Duration::from_secs(3);
 /// How long another node may take to open the stream of a copy.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -343,7 +345,7 @@ async fn update(context: &Context, set: &[Config]) -> Result<Update, Refusal> {
 /// Runs rounds until no copy is behind.
 async fn follow(context: &Context, plan: &Plan, is_current: &(dyn Fn() -> bool + Sync)) -> Result<Update, Refusal> {
     while is_current() {
-        let (at_ms, rounds) = match sets::round(context, &plan.members, is_current).await {
+        let (at_ms, rounds) = match sets::round(context, &plan.members, Some(PASS_TIME), is_current).await {
             Err(VolumeError::Outrun) => break,
             result => result?,
         };

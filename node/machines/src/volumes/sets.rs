@@ -5,6 +5,7 @@
 //! is listed only after such a commit.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::VolumeRecord;
@@ -78,6 +79,7 @@ fn stamped(context: &Context, members: &[Member], required: &dyn Fn(VolumeId) ->
 pub(super) async fn round(
     context: &Context,
     members: &[Member],
+    pass_time: Option<Duration>,
     is_current: &(dyn Fn() -> bool + Sync),
 ) -> Result<(u64, Vec<Round>), VolumeError> {
     let (at_ms, members) = stamped(context, members, &|volume| listed(context, volume).into_iter().collect());
@@ -88,7 +90,7 @@ pub(super) async fn round(
     };
     let is_current = || is_current() && !members.iter().any(is_newly_listed);
     let atomic = context.cluster.ledger.read(|state| state.settings.feature_level >= ATOMIC_LEVEL);
-    let set = SetRound { members: members.clone(), atomic, is_current: &is_current };
+    let set = SetRound { members: members.clone(), atomic, pass_time, is_current: &is_current };
     Ok((at_ms, context.hosting.volumes.round_set(&set).await?))
 }
 
@@ -127,7 +129,7 @@ async fn send_locally(
 ) -> Result<u64, Refusal> {
     while wanted() {
         let (at_ms, members) = stamped(context, members, &|_| vec![copy]);
-        let set = SetRound { members, atomic: false, is_current: &|| true };
+        let set = SetRound { members, atomic: false, pass_time: None, is_current: &|| true };
         let rounds = context.hosting.volumes.round_set(&set).await?;
         if rounds.iter().all(|round| round.copies.contains(&copy)) {
             return Ok(at_ms);

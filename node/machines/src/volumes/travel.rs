@@ -132,7 +132,7 @@ impl Travelling {
                     self.joined.insert(member.volume);
                 }
             }
-            let rounds = match sets::round(&self.context, &self.members, &|| true).await {
+            let rounds = match sets::round(&self.context, &self.members, None, &|| true).await {
                 // Another machine has started to read a volume, or it has grown: all copies join again.
                 Err(VolumeError::Outrun) => vec![Round::default(); self.members.len()],
                 result => result.map_err(|error| refused(error.into()))?.1,

@@ -107,6 +107,10 @@ pub(super) struct Replica {
     pub(super) behind: Blocks,
     /// Some of these blocks were written before its moment, and are damaged on its disk.
     pub(super) is_damaged: bool,
+    /// The rest of a paused bulk transfer. It is sent before newer writes, which could otherwise starve it.
+    backlog: Blocks,
+    /// The size of its smallest batch so far, in blocks.
+    smallest_batch: u64,
     /// Bytes sent to it in this round, and the time that took.
     sent: (u128, Duration),
 }
@@ -145,7 +149,13 @@ impl Replica {
     }
 
     /// Compares some pieces of unknown state, and sends some of the missing blocks.
-    async fn pass(&mut self, image: Arc<Image>, watch: &Mutex<Watch>, pieces: u64) -> Result<(), VolumeError> {
+    async fn pass(
+        &mut self,
+        image: Arc<Image>,
+        watch: &Mutex<Watch>,
+        pieces: u64,
+        limit: Option<Duration>,
+    ) -> Result<(), VolumeError> {
         for _ in 0..COMPARISONS_PER_PASS {
             if self.compared >= pieces {
                 break;
@@ -162,8 +172,13 @@ impl Replica {
             }
             self.compared += count;
         }
-        let now = self.behind.split(SENT_PER_PASS);
-        for run in now.runs(PIECE) {
+        let (batch, may_pause) = self.next_batch();
+        let deadline = limit.filter(|_| may_pause).map(|limit| boottime() + limit);
+        for (index, run) in batch.runs(PIECE).into_iter().enumerate() {
+            if index > 0 && deadline.is_some_and(|deadline| boottime() >= deadline) {
+                self.backlog.insert(run.0, run.1);
+                continue;
+            }
             let from = image.clone();
             let part = blocking(move || BlockRun::read(&from, run)).await??;
             hold(watch).changes.rely(part.first / PIECE, &part.digest);
@@ -172,13 +187,26 @@ impl Replica {
         Ok(stream::flush(&mut self.pipe.writer).await?)
     }
 
+    /// The blocks to send next, and whether their transfer may pause. Small batches that no longer shrink are sent whole,
+    /// so that a volume with constant writes still reaches a checkpoint.
+    fn next_batch(&mut self) -> (Blocks, bool) {
+        if !self.backlog.is_empty() {
+            return (std::mem::take(&mut self.backlog), true);
+        }
+        let batch = self.behind.split(SENT_PER_PASS);
+        let count = batch.count();
+        let may_pause = count > FEW || (self.has.is_none() && count < self.smallest_batch);
+        self.smallest_batch = self.smallest_batch.min(count);
+        (batch, may_pause)
+    }
+
     fn is_ready(&self, pieces: u64) -> bool {
-        self.compared >= pieces && self.behind.count() <= FEW
+        self.compared >= pieces && self.backlog.is_empty() && self.behind.count() <= FEW
     }
 
     /// Bytes that it may lack.
     fn lacks(&self, pieces: u64) -> u64 {
-        (pieces.saturating_sub(self.compared) * PIECE + self.behind.count()) * BLOCK
+        (pieces.saturating_sub(self.compared) * PIECE + self.backlog.count() + self.behind.count()) * BLOCK
     }
 }
 
@@ -267,7 +295,8 @@ impl Live {
         let known = have.stamp.and_then(|stamp| self.history.since(stamp));
         let compared = if known.is_some() { u64::MAX } else { 0 };
         let (behind, is_damaged, sent) = (known.unwrap_or_default(), false, Default::default());
-        let replica = Replica { pipe, has: have.stamp, compared, behind, is_damaged, sent };
+        let (backlog, smallest_batch) = (Blocks::default(), u64::MAX);
+        let replica = Replica { pipe, has: have.stamp, compared, behind, is_damaged, backlog, smallest_batch, sent };
         self.replicas.insert(node, replica);
         Ok(())
     }
@@ -332,7 +361,13 @@ impl Live {
     }
 
     /// Sends missing blocks to these copies; returns the number of pieces of the volume.
-    async fn pass(&mut self, parts: &Parts, copies: &[NodeId], hurry: &mut Hurry) -> Result<u64, VolumeError> {
+    async fn pass(
+        &mut self,
+        parts: &Parts,
+        copies: &[NodeId],
+        limit: Option<Duration>,
+        hurry: &mut Hurry,
+    ) -> Result<u64, VolumeError> {
         let pieces = self.gather(parts).await?;
         let (_, image, watch) = parts;
         let replicas: Vec<_> = copies.iter().filter_map(|node| self.replicas.remove_entry(node)).collect();
@@ -340,7 +375,7 @@ impl Live {
             self.lacked.entry(*node).or_insert(replica.lacks(pieces));
         }
         let passes = replicas.into_iter().map(|(node, mut replica)| async move {
-            let passed = replica.pass(image.clone(), watch, pieces).await;
+            let passed = replica.pass(image.clone(), watch, pieces, limit).await;
             (node, replica.after(passed).await)
         });
         self.take_back(unless(hurry, join_all(passes)).await?);

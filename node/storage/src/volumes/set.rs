@@ -38,6 +38,8 @@ pub struct SetRound<'a> {
     pub members: Vec<SetMember>,
     /// Whether the receivers support the two-phase commit. Without it, a failure can commit a part of the set.
     pub atomic: bool,
+    /// The time after which a bulk transfer pauses until the next pass.
+    pub pass_time: Option<Duration>,
     /// Whether the request is still valid. Called between the checkpoint and its commit, because a machine may have
     /// started to write to an additional volume by then.
     pub is_current: &'a (dyn Fn() -> bool + Sync),
@@ -124,7 +126,7 @@ mod tests {
             required: required.to_vec(),
         };
         let members = vec![member(0, &[node]), member(1, &[node]), member(2, &[])];
-        let mut set = SetRound { members, atomic: true, is_current: &|| true };
+        let mut set = SetRound { members, atomic: true, pass_time: None, is_current: &|| true };
         assert_eq!(set.committable(node, &|_| true), [0, 1, 2]);
         assert_eq!(set.committable(node, &|index| index != 2), [0, 1], "a new member does not delay the others");
         assert!(set.committable(node, &|index| index != 1).is_empty());

@@ -263,3 +263,34 @@ async fn bits_that_a_copy_s_disk_has_changed_are_found_and_mended() {
     assert_eq!(byte, [0]);
     assert_eq!(other.held().await.unwrap()[&VOLUME].stamp.map(|stamp| stamp.epoch), Some(1));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and loop devices"]
+async fn a_paused_first_copy_resumes_and_commits_only_when_complete() {
+    be_alone();
+    let directory = tempfile::tempdir().unwrap();
+    let home = with_a_word(directory.path(), "pauses").await;
+    let mounted = Mounted::of(&home, VOLUME, directory.path().join("mounted")).await;
+    fs::write(mounted.0.join("bulk"), vec![7; 12 << 20]).unwrap();
+    drop(mounted);
+    let other = HostVolumes::new(directory.path().join("slow"), format!("smartnode-slow-{}", std::process::id()));
+    let (near, far) = pipes();
+    let sending = async {
+        home.join(VOLUME, COPY, near).await.unwrap();
+        for rounds in 1..100 {
+            let members =
+                vec![SetMember { volume: VOLUME, stamp: stamp(rounds), copies: vec![COPY], required: vec![] }];
+            let set = SetRound { members, atomic: true, pass_time: Some(Duration::ZERO), is_current: &|| true };
+            if home.round_set(&set).await.unwrap()[0].copies == [COPY] {
+                assert!(rounds > 3, "the transfer did not pause");
+                return home.leave(VOLUME, COPY).await;
+            }
+        }
+        panic!("the copy was never committed");
+    };
+    let mut room = |_: u64| -> Option<u64> { None };
+    tokio::join!(sending, other.receive(VOLUME, far, &mut room)).1.unwrap();
+    let path = |name| directory.path().join(name).join(VOLUME.to_string()).join(IMAGE);
+    let digests = |name| Image::open(&path(name)).unwrap().digests(0, SIZE >> 20).unwrap();
+    assert_eq!(digests("pauses"), digests("slow"));
+}

@@ -1,6 +1,7 @@
 //! One round for a volume set on its primary: send changes, pause all members, and commit them on each node.
 
 use std::io;
+use std::time::Duration;
 
 use fabric::ids::{NodeId, VolumeId};
 use fabric::rpc::Refusal;
@@ -38,9 +39,9 @@ impl<'a> Source<'a> {
     }
 
     /// Sends missing blocks. Returns whether all copies have caught up.
-    async fn pass(&mut self, mut hurry: Hurry) -> Result<bool, VolumeError> {
+    async fn pass(&mut self, limit: Option<Duration>, mut hurry: Hurry) -> Result<bool, VolumeError> {
         let Some(parts) = self.live.parts() else { return Ok(true) };
-        self.pieces = self.live.pass(&parts, &self.member.copies, &mut hurry).await?;
+        self.pieces = self.live.pass(&parts, &self.member.copies, limit, &mut hurry).await?;
         let mut replicas = self.member.copies.iter().filter_map(|node| self.live.replicas.get(node));
         Ok(replicas.all(|replica| replica.is_ready(self.pieces) && replica.behind.is_empty()))
     }
@@ -95,7 +96,7 @@ pub async fn round(set: &SetRound<'_>, mut sources: Vec<Source<'_>>, hurry: &Hur
     for _ in 0..PASSES {
         let mut passes = Vec::new();
         for source in &mut sources {
-            passes.push(source.pass(hurry.clone()));
+            passes.push(source.pass(set.pass_time, hurry.clone()));
         }
         let caught_up = join_all(passes).await.into_iter().collect::<Result<Vec<bool>, _>>()?;
         drop_blocked(set, &mut sources);

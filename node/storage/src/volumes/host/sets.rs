@@ -75,7 +75,7 @@ impl HostVolumes {
     pub(crate) async fn round(&self, volume: VolumeId, stamp: Stamp) -> Result<Round, VolumeError> {
         let copies = self.known(volume).live.lock().await.replicas.keys().copied().collect();
         let members = vec![crate::volumes::SetMember { volume, stamp, copies, required: Vec::new() }];
-        Ok(self.send_set(&SetRound { members, atomic: true, is_current: &|| true }).await?.remove(0))
+        Ok(self.send_set(&SetRound { members, atomic: true, pass_time: None, is_current: &|| true }).await?.remove(0))
     }
 
     /// Handles a message of the primary. After a prepare message, only the decision may follow.
