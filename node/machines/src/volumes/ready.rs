@@ -6,6 +6,7 @@ use fabric::model::{Beginning, Desired, MachineRecord, MachineSpec, VolumeHome, 
 use fabric::rpc::Refusal;
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
+use raft_store::state::unsettled;
 use smartnode_member::cluster::Cluster;
 use smartnode_storage::volumes::{Attached, Damage, VolumeError};
 
@@ -48,7 +49,14 @@ pub async fn begin(context: &Context, record: &MachineRecord) -> Result<(), Refu
 
 /// Whether a move has just brought the current content. Otherwise a new primary resumes from a copy.
 fn is_moved(record: &MachineRecord, home: VolumeHome) -> bool {
-    home.from.is_some() && record.placement.is_some_and(|placement| !placement.fresh)
+    home.from.is_some() && record.placement.is_some_and(|placement| unsettled(&placement).is_some())
+}
+
+/// Whether writes were rolled back. A new machine may also follow volumes that their live primary has just handed over.
+fn is_rolled_back(cluster: &Cluster, record: &MachineRecord, home: VolumeHome) -> bool {
+    let is_takeover = record.placement.is_some_and(|placement| placement.fresh);
+    let is_gone = home.from.is_none_or(|from| from != cluster.me && !cluster.membership.active().contains_key(&from));
+    !is_moved(record, home) && (is_takeover || is_gone)
 }
 
 async fn begin_one(context: &Context, record: &MachineRecord, volume: &VolumeRecord) -> Result<(), Refusal> {
@@ -57,7 +65,7 @@ async fn begin_one(context: &Context, record: &MachineRecord, volume: &VolumeRec
     };
     // Content that has settled was here, so it is required: else the volume would start empty, and its copies after it.
     let begins = if home.settled { Beginning::Epoch(home.epoch) } else { home.begins };
-    if !home.settled && !is_moved(record, home) && matches!(begins, Beginning::Epoch(_)) {
+    if !home.settled && is_rolled_back(&context.cluster, record, home) && matches!(begins, Beginning::Epoch(_)) {
         tell_age(context, volume, home).await;
     }
     let (volumes, size) = (&context.hosting.volumes, volume.size_bytes);
