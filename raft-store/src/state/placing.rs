@@ -167,15 +167,7 @@ impl State {
         let since_ms = self.now_ms();
         let mut epoch = 0;
         let is_noted = self.settings.feature_level >= FAILURES_LEVEL;
-        // Starts that failed on a lost volume must not delay the start from its copy.
-        let leaves_lost_volume = self.settings.feature_level >= fabric::model::VOLUME_DAMAGE_LEVEL
-            && self.machines.get(&id).is_some_and(|machine| {
-                self.mounts_of(machine).filter_map(|(_, volume)| volume.home).any(|home| home.lost && home.node != node)
-            });
         self.change_machine(id, |machine| {
-            if leaves_lost_volume {
-                machine.not_before_ms = 0;
-            }
             machine.epoch += 1;
             epoch = machine.epoch;
             // The reason of its last failure is kept until the machine runs.

@@ -345,6 +345,7 @@ impl State {
         let brought: Vec<VolumeRecord> = brought.cloned().collect();
         let since_ms = self.now_ms();
         for volume in brought {
+            self.end_back_offs(&volume);
             let home = next_home(restore::failover_home(&volume), node, since_ms);
             self.put_volume(VolumeRecord { home: Some(home), ..volume });
         }

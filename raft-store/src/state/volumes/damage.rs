@@ -77,6 +77,17 @@ impl State {
         volumes
     }
 
+    /// Call when a volume changes its primary. Starts that failed on lost content must not delay the start from a copy.
+    pub(super) fn end_back_offs(&mut self, volume: &VolumeRecord) {
+        if self.settings.feature_level < VOLUME_DAMAGE_LEVEL || !volume.home.is_some_and(|home| home.lost) {
+            return;
+        }
+        let delayed = self.users_of(volume).into_iter().filter(|user| user.not_before_ms > self.now_ms());
+        for id in delayed.map(|user| user.id).collect::<Vec<_>>() {
+            self.change_machine(id, |machine| machine.not_before_ms = 0);
+        }
+    }
+
     /// Stores the records that have changed. Returns the revision of the first one.
     pub(super) fn put_changed(&mut self, volumes: Vec<VolumeRecord>) -> Outcome {
         let first = volumes.first().map(|volume| volume.id);
