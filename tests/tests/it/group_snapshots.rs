@@ -93,4 +93,6 @@ fn a_group_is_restored_to_one_instant() {
     assert_eq!(writes(&cluster, "db"), expected);
     cluster.say("snapshot delete before --group --yes");
     assert_eq!(cluster.say("snapshot list -o name").stdout, "web\nweb-wal\n");
+    cluster.say("machine delete db --yes --wait");
+    assert!(cluster.say("snapshot create data unused --group").stderr.contains("unused, unused-wal"));
 }

@@ -102,7 +102,10 @@ async fn unless_cancelled<T>(
 
 /// The volumes of a group snapshot or backup: `volume`, then the others of its placement group by name.
 pub fn group_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a VolumeRecord> {
-    let mut group = sets::of(state, volume);
+    let mut group = match state.users_of(volume).is_empty() {
+        true => state.with_former_peers(volume.id, |member| sets::of(state, member)),
+        false => sets::of(state, volume),
+    };
     group.retain(|other| other.id != volume.id && other.snapshot_of.is_none());
     group.sort_by(|a, b| a.name.cmp(&b.name));
     group.insert(0, volume);

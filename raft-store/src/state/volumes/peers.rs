@@ -45,12 +45,13 @@ impl State {
         found.into_values().collect()
     }
 
-    /// Links the copied volumes to which a machine writes. Call it before the machine is removed.
+    /// Links the volumes to which a machine writes. Call it before the machine is removed.
     pub(in crate::state) fn record_peers(&mut self, id: MachineId) {
         let Some(machine) = self.machines.get(&id).filter(|_| self.settings.feature_level >= PEERS_LEVEL) else {
             return;
         };
-        let mounts = self.mounts_of(machine).filter(|(mount, volume)| !mount.read_only && volume.copies_wanted > 0);
+        let mounts =
+            self.mounts_of(machine).filter(|(mount, volume)| !mount.read_only && volume.options.outside.is_none());
         let written: Vec<&VolumeRecord> = mounts.map(|(_, volume)| volume).collect();
         let mut linked = Vec::new();
         for &volume in &written {
