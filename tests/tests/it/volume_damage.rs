@@ -167,10 +167,16 @@ fn a_move_repairs_a_corrupt_copy_and_split_volumes_are_gathered() {
     let cluster = cluster_with("move-damage", &["db"], &["db"]);
     let (synced_ms, _) = cluster.copied(0, "db", 0);
     cluster.copied(0, "db", synced_ms + 2_000);
-    flip(&image(&cluster, 1, "db"));
+    // A failing disk keeps the modification time. A new one would trigger a full comparison.
+    let copy = image(&cluster, 1, "db");
+    let modified = fs::metadata(&copy).unwrap().modified().unwrap();
+    flip(&copy);
+    File::options().write(true).open(&copy).unwrap().set_modified(modified).unwrap();
     cluster.say("machine move db --to n2 --wait");
     expect_good_data(&cluster, "db", 1);
 
+    cluster.say("volume copies db 0");
+    poll::until("the copy is dropped", || volume(&cluster, 0, "db")["copies"].as_array()?.is_empty().then_some(()));
     cluster.say("machine delete db --yes --wait");
     cluster.say("volume move db-wal --to n3");
     cluster.say("node cordon n2");
