@@ -102,6 +102,11 @@ impl State {
     /// The recorded answer to an earlier request with this key.
     pub fn remembered(&self, envelope: &Envelope) -> Option<Result<Outcome, Refusal>> {
         let record = self.answered(self.scoped(envelope, envelope.idempotency?))?;
+        let tenant = envelope.actor.tenant.as_ref().and_then(|tenant| self.tenants.get(tenant));
+        let predates_tenant = tenant.is_some_and(|tenant| record.at_ms < tenant.created_ms);
+        if predates_tenant && self.settings.feature_level >= crate::limits::NAME_REUSE_LEVEL {
+            return None;
+        }
         if record.request == fingerprint(envelope) {
             return Some(record.answer.clone().into());
         }
@@ -207,6 +212,9 @@ impl State {
             | MoveMeasured { machine, .. } => self.name_of_machine(*machine),
             Volume(command) => match (command.named(), command.volume().and_then(|id| self.volumes.get(&id))) {
                 (Some((tenant, name)), _) => (Some(tenant.clone()), name.to_string()),
+                (_, Some(volume)) if self.outlived_tenant(volume) => {
+                    (None, format!("{}/{}", volume.tenant, volume.name))
+                }
                 (_, Some(volume)) => (Some(volume.tenant.clone()), volume.name.to_string()),
                 _ => (None, command.about()),
             },
@@ -229,11 +237,22 @@ impl State {
             Policy(ask) => (ask.key().and_then(|key| key.tenant.clone()), ask.about()),
             Deploy(deploy) => (Some(deploy.key.tenant.clone()), deploy.about()),
             Wall(ask) => match (&**ask, ask.subject()) {
-                (WallAsk::Dedicate { node, .. } | WallAsk::Door { node, .. }, _) => (None, self.name_of_node(*node)),
+                // The entry belongs to no tenant, since tenants must not learn the names of nodes or of other tenants.
+                (WallAsk::Dedicate { node, tenant }, _) => {
+                    (None, self.name_of_node(*node) + &self.dedication_audit_suffix(*node, tenant.as_ref()))
+                }
+                (WallAsk::Door { node, .. }, _) => (None, self.name_of_node(*node)),
                 (_, (tenant, about)) => (tenant.cloned(), about),
             },
             RevokeToken { .. } | SetFeatureLevel { .. } | AddCa { .. } => (None, command.about()),
         }
+    }
+
+    /// A deleted volume stays in the ledger while its node is down, possibly until another tenant has its tenant's name.
+    fn outlived_tenant(&self, volume: &fabric::model::VolumeRecord) -> bool {
+        self.settings.feature_level >= crate::limits::NAME_REUSE_LEVEL
+            && volume.deleted
+            && self.tenants.get(&volume.tenant).is_none_or(|tenant| volume.created_ms < self.time_of(tenant.created_ms))
     }
 
     fn name_of_node(&self, node: NodeId) -> String {

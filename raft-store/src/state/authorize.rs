@@ -101,7 +101,10 @@ impl State {
             WallAsk::Change { tenant, change, .. } => {
                 !change.is_of_operators() && tenant != actor && self.is_within(tenant, actor)
             }
-            WallAsk::Dedicate { .. } | WallAsk::Door { .. } | WallAsk::Claim { proof: Proof::Granted, .. } => false,
+            WallAsk::Dedicate { .. }
+            | WallAsk::RequireDedicated { .. }
+            | WallAsk::Door { .. }
+            | WallAsk::Claim { proof: Proof::Granted, .. } => false,
             _ => ask.subject().0.is_some_and(|tenant| self.is_within(tenant, actor)),
         }
     }

@@ -11,7 +11,7 @@ use fabric::rpc::Refusal;
 use super::cluster::millis;
 use super::{AbsenceRecord, FormerNodeRecord, State, check_name, check_revision, words};
 use crate::codes;
-use crate::command::{LabelPatch, NodePatch, Outcome};
+use crate::command::{Actor, LabelPatch, NodePatch, Outcome};
 use crate::limits::TOMBSTONES_MAX;
 
 /// Number of removed nodes whose names are kept.
@@ -123,6 +123,7 @@ impl State {
 
     pub(super) fn update_node(
         &mut self,
+        actor: &Actor,
         id: NodeId,
         patch: &NodePatch,
         expected: Option<u64>,
@@ -145,8 +146,10 @@ impl State {
             capacity: patch.capacity.unwrap_or(node.capacity),
             ..node.clone()
         };
-        if new == *node {
-            return Ok(Outcome::Done { revision: node.revision });
+        let is_unchanged = new == *node;
+        self.apply_node_locks(actor, patch, &new)?;
+        if is_unchanged {
+            return Ok(Outcome::Done { revision: new.revision });
         }
         let revision = self.revision();
         self.nodes.insert(id, NodeRecord { revision, ..new });
@@ -220,6 +223,7 @@ impl State {
         self.index.node_names.remove(&name);
         self.nodes.remove(&id);
         self.settings.later.witnesses.remove(&id);
+        self.remove_node_locks(id);
         if claims.owned.is_empty() {
             // Otherwise its machines may run until the end of the absence, which a new leader must know, too.
             self.absences.remove(&id);

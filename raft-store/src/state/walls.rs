@@ -66,6 +66,10 @@ impl State {
             WallAsk::Change { tenant, change, expected_revision } => {
                 return self.change_walls(tenant, change, *expected_revision);
             }
+            WallAsk::RequireDedicated { required, tenant, change, expected_revision } => {
+                self.change_walls(tenant, change, *expected_revision)?;
+                return Ok(self.require_dedicated(tenant, *required));
+            }
             WallAsk::Dedicate { node, tenant } => self.dedicate(*node, tenant.as_ref())?,
             WallAsk::Door { node, ports } => {
                 self.node_of(*node)?;
@@ -206,34 +210,6 @@ impl State {
         refuse(codes::DENIED, &format!("was not given to tenant {tenant}"), hint)
     }
 
-    fn dedicate(&mut self, node: NodeId, tenant: Option<&Name>) -> Result<(), Refusal> {
-        self.node_of(node)?;
-        tenant.map(|tenant| self.tenant_of(tenant)).transpose()?;
-        if let Some(former) = self.dedicated_to(node).cloned() {
-            self.walls.get_mut(&former).into_iter().for_each(|walls| _ = walls.nodes.remove(&node));
-        }
-        if let Some(mut walls) = tenant.map(|tenant| self.walls_of(tenant)) {
-            walls.nodes.retain(|node| self.nodes.contains_key(node));
-            walls.nodes.insert(node);
-            self.walls.insert(walls.tenant.clone(), walls);
-        }
-        Ok(())
-    }
-
-    /// The tenant to which a node is dedicated.
-    pub fn dedicated_to(&self, node: NodeId) -> Option<&Name> {
-        self.index.dedicated.get(&node)
-    }
-
-    /// Whether a node may get machines of a tenant, as far as dedicated nodes go.
-    pub fn is_for(&self, node: NodeId, tenant: &Name) -> bool {
-        if self.index.dedicated.is_empty() {
-            return true;
-        }
-        let own = self.walls_around(tenant).find(|walls| walls.nodes.iter().any(|node| self.nodes.contains_key(node)));
-        self.dedicated_to(node) == own.map(|walls| &walls.tenant)
-    }
-
     /// The limit of a tenant itself; `by_token` if one of its tokens asks.
     pub fn limit_of(&self, tenant: &Name, bound: Bound, by_token: bool) -> Option<u64> {
         let walls = self.walls.get(tenant);
@@ -269,7 +245,12 @@ impl State {
 
     /// Part of [`State::check_invariants`].
     pub(super) fn check_walls(&self) -> Result<(), String> {
-        let owners = self.walls.keys().chain(self.domains.values().map(|domain| &domain.tenant));
+        self.check_node_lock_invariants()?;
+        let owners = self
+            .walls
+            .keys()
+            .chain(&self.settings.later.require_dedicated)
+            .chain(self.domains.values().map(|domain| &domain.tenant));
         if let Some(gone) = owners.into_iter().find(|tenant| !self.tenants.contains_key(*tenant)) {
             return Err(format!("tenant {gone} is gone, and has walls or domains"));
         }

@@ -10,6 +10,7 @@
 
 mod certificates;
 mod cluster;
+mod dedication;
 pub mod look;
 mod machines;
 pub mod news;
@@ -140,6 +141,7 @@ pub fn unwell(wished: &State, observed: &Observed, now_ms: u64) -> Unwell {
     troubles.extend(machines::troubles(wished, faults));
     troubles.extend(services);
     troubles.extend(volumes::troubles(wished, observed, now_ms));
+    troubles.extend(dedication::troubles(wished));
     troubles.extend(placement::troubles(wished));
     troubles.extend(certificates::troubles(wished, now_ms));
     troubles.extend(tenants::troubles(wished));

@@ -1,0 +1,88 @@
+//! Protects the node settings that an operator has made (cordon, drain, zone, labels) against changes by the node itself.
+
+use fabric::ids::NodeId;
+use fabric::model::{NodeRecord, Role};
+use fabric::rpc::Refusal;
+
+use super::State;
+use crate::codes;
+use crate::command::{Actor, LabelPatch, NodePatch};
+
+/// The feature level from which the ledger records who made a node setting.
+pub const NODE_LOCKS_LEVEL: u32 = 5;
+
+/// Root on a voter is an operator. A worker chooses its own subject, so none of its requests count as an operator's.
+fn is_from_node_itself(actor: &Actor, node: &NodeRecord) -> bool {
+    actor.node == node.id && (node.role != Role::Voter || actor.is_fabric())
+}
+
+impl State {
+    /// Records an operator's settings, or checks that a node's own update preserves them.
+    pub(super) fn apply_node_locks(
+        &mut self,
+        actor: &Actor,
+        patch: &NodePatch,
+        new: &NodeRecord,
+    ) -> Result<(), Refusal> {
+        if self.settings.feature_level < NODE_LOCKS_LEVEL {
+            return Ok(());
+        }
+        let old = self.node_of(new.id)?;
+        if is_from_node_itself(actor, old) {
+            self.check_node_locks(old, new)?;
+            if !new.cordoned {
+                self.settings.later.self_cordoned.remove(&new.id);
+            } else if !old.cordoned {
+                self.settings.later.self_cordoned.insert(new.id);
+            }
+            return Ok(());
+        }
+        let settings = &mut self.settings.later;
+        if patch.cordoned.is_some() {
+            settings.self_cordoned.remove(&new.id);
+        }
+        if patch.zone.is_some() {
+            settings.locked_zones.insert(new.id);
+        }
+        if patch.labels != LabelPatch::default() {
+            settings.locked_labels.insert(new.id);
+        }
+        Ok(())
+    }
+
+    fn check_node_locks(&self, old: &NodeRecord, new: &NodeRecord) -> Result<(), Refusal> {
+        let (settings, name) = (&self.settings.later, &old.name);
+        let reopens = !new.cordoned || (old.draining && !new.draining);
+        let (setting, command) = if old.cordoned && reopens && !settings.self_cordoned.contains(&old.id) {
+            ("cordon", format!("uncordon {name}"))
+        } else if new.zone != old.zone && settings.locked_zones.contains(&old.id) {
+            ("zone", format!("update {name} --zone ZONE"))
+        } else if new.labels != old.labels && settings.locked_labels.contains(&old.id) {
+            ("labels", format!("update {name} --label KEY=VALUE"))
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::new(codes::DENIED, format!("node {name} cannot override the {setting} set by an operator"))
+            .hint(format!("run on a voter: smartnode node {command}")))
+    }
+
+    pub(super) fn remove_node_locks(&mut self, node: NodeId) {
+        let settings = &mut self.settings.later;
+        for nodes in [&mut settings.self_cordoned, &mut settings.locked_zones, &mut settings.locked_labels] {
+            nodes.remove(&node);
+        }
+    }
+
+    /// Part of [`State::check_invariants`].
+    pub(super) fn check_node_lock_invariants(&self) -> Result<(), String> {
+        let settings = &self.settings.later;
+        let is_open = |node: &&NodeId| !self.nodes.get(*node).is_some_and(|record| record.cordoned);
+        if let Some(node) = settings.self_cordoned.iter().find(is_open) {
+            return Err(format!("node {node} is marked as self-cordoned but has no cordon"));
+        }
+        match settings.locked_zones.iter().chain(&settings.locked_labels).find(|node| !self.nodes.contains_key(*node)) {
+            Some(node) => Err(format!("removed node {node} has locked settings")),
+            None => Ok(()),
+        }
+    }
+}

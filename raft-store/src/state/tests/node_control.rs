@@ -1,0 +1,119 @@
+//! Operators' control over nodes: locked settings and dedications.
+
+use super::*;
+
+const WORKER: u8 = 4;
+
+fn world(level: u32) -> World {
+    let mut world = World::new();
+    world.ok(Command::SetFeatureLevel { level });
+    world.ok(Command::CreateTenant { name: name("acme"), parent: None, quota: Default::default() });
+    world
+}
+
+fn drain(on: bool) -> Command {
+    patch(WORKER, NodePatch { cordoned: Some(on), draining: Some(on), ..NodePatch::default() })
+}
+
+fn dedicate(node: u8, tenant: Option<&str>) -> Command {
+    wall(WallAsk::Dedicate { node: node_id(node), tenant: tenant.map(name) })
+}
+
+fn require(tenant: &str, required: bool) -> Command {
+    wall(WallAsk::RequireDedicated { required, tenant: name(tenant), change: Box::default(), expected_revision: None })
+}
+
+#[test]
+fn a_worker_undoes_only_its_own_cordon() {
+    let mut world = world(5);
+    world.ok_from(WORKER, drain(true));
+    world.ok_from(WORKER, drain(false));
+    world.ok_from(WORKER, drain(true));
+    world.ok(cordon(WORKER));
+    // Repeating the operator's cordon must not make it the worker's.
+    world.ok_from(WORKER, cordon(WORKER));
+    assert_eq!(world.no_from(WORKER, drain(false)), codes::DENIED);
+    let end_drain = patch(WORKER, NodePatch { draining: Some(false), ..NodePatch::default() });
+    assert_eq!(world.no_from(WORKER, end_drain), codes::DENIED);
+    world.ok(drain(false));
+}
+
+#[test]
+fn cordons_are_protected_from_level_5_including_older_ones() {
+    let mut world = world(4);
+    world.ok(cordon(WORKER));
+    world.ok_from(WORKER, drain(false));
+    world.ok(cordon(WORKER));
+    world.ok(Command::SetFeatureLevel { level: 5 });
+    assert_eq!(world.no_from(WORKER, drain(false)), codes::DENIED);
+}
+
+#[test]
+fn a_daemon_cannot_override_an_operators_zone_or_labels() {
+    let zone: fn(&str) -> NodePatch = |zone| NodePatch { zone: Some(zone.into()), ..NodePatch::default() };
+    let label: fn(&str) -> NodePatch = |value| {
+        let labels = LabelPatch { set: [("disk".into(), value.into())].into(), remove: Vec::new() };
+        NodePatch { labels, ..NodePatch::default() }
+    };
+    for node in [2, WORKER] {
+        let (mut world, daemon) = (world(5), Actor::fabric(node_id(node)));
+        for set in [zone, label] {
+            world.ask_as(daemon.clone(), None, patch(node, set("a"))).unwrap();
+            world.ok(patch(node, set("a")));
+            assert_eq!(world.ask_as(daemon.clone(), None, patch(node, set("b"))).unwrap_err().code, codes::DENIED);
+            world.ok(patch(node, set("c")));
+        }
+        world.ok(remove(node, true));
+    }
+}
+
+#[test]
+fn a_tenant_that_requires_dedicated_nodes_gets_no_shared_node() {
+    assert_eq!(world(4).no(require("default", true)), codes::FEATURE_LEVEL);
+    let mut world = world(5);
+    world.ok(dedicate(3, Some("default")));
+    assert!(world.state.last_dedicated_warning(node_id(3)).unwrap().ends_with("on shared nodes"));
+    world.ok(require("default", true));
+    assert!(world.state.last_dedicated_warning(node_id(3)).unwrap().contains("cannot be scheduled"));
+    world.ok(remove(3, true));
+    world.create(1, spec(GIB));
+    assert!(matches!(world.place(1, &[2]), PlaceResult::Refused { .. }));
+    let token = Actor { node: node_id(1), subject: "token".into(), tenant: Some(name("default")) };
+    assert_eq!(world.ask_as(token, None, require("default", false)).unwrap_err().code, codes::DENIED);
+    world.ok(require("default", false));
+    assert!(matches!(world.place(1, &[2]), PlaceResult::Placed { .. }));
+
+    world.ok(require("acme", true));
+    world.ok(Command::DeleteTenant { name: name("acme"), expected_revision: None });
+    assert!(!world.state.has_pools());
+}
+
+#[test]
+fn a_misplaced_machine_is_reported_and_cannot_grow_from_level_5() {
+    for level in [4, 5] {
+        let mut world = world(level);
+        world.run(1, spec(GIB), 2);
+        assert!(world.state.dedication_warnings(node_id(2), Some(&name("acme")))[0].contains("node relocate"));
+        assert!(world.state.dedication_warnings(node_id(3), Some(&name("acme"))).is_empty());
+        world.ok(dedicate(2, Some("acme")));
+        assert_eq!(world.state.describe_misplaced(node_id(2)).unwrap(), "1 machine of tenant default");
+        world.ok(update(1, spec(GIB / 2), world.machine(1).revision));
+        assert_eq!(world.ask(update(1, spec(GIB), world.machine(1).revision)).is_ok(), level == 4);
+    }
+}
+
+#[test]
+fn dedications_are_audited_with_their_tenants_from_level_5() {
+    let audited = |level| {
+        let mut world = world(level);
+        [Some("acme"), Some("default"), None].map(|tenant| {
+            world.ok(dedicate(3, tenant));
+            world.state.audit.back().unwrap().about.clone()
+        })
+    };
+    assert_eq!(audited(4), ["n3"; 3]);
+    assert_eq!(
+        audited(5),
+        ["n3 to tenant acme", "n3 to tenant default, previously acme", "n3 to all tenants, previously default"]
+    );
+}
