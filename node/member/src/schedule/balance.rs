@@ -182,7 +182,8 @@ pub fn balance(inventory: &Inventory, machines: &[Weight]) -> Vec<Step> {
 
 impl<'a> Layout<'a> {
     fn new(inventory: &'a Inventory, machines: &[Weight]) -> Self {
-        let takes_part = |node: &&Candidate| node.alive && !node.closed && node.declared != Capacity::default();
+        let takes_part =
+            |node: &&Candidate| node.alive && node.closed.is_none() && node.declared != Capacity::default();
         let place = |node: &'a Candidate| (node.id, NodeLoad { node, cpu_millis: 0, memory_bytes: 0, free: node.free });
         let places = inventory.values().filter(takes_part).map(place).collect();
         let mut layout = Layout { inventory, places, machines: machines.to_vec(), services: BTreeMap::new() };

@@ -5,7 +5,7 @@ use fabric::model::{MachineRecord, NodeRecord, NodeState};
 use raft_store::limits::feature_level_of;
 use raft_store::state::{Ineligible, Purpose, State};
 
-use super::{Candidate, ImageRoom, Inventory, count_zones};
+use super::{Candidate, Closed, ImageRoom, Inventory, count_zones};
 use crate::address::says_unreached;
 use crate::cluster::{Cluster, IMAGES_TOLD_MAX};
 use crate::room;
@@ -50,8 +50,10 @@ impl Cluster {
                     alive,
                     full: gossip.is_some_and(|said| room::says_full(said)),
                     // The scheduler reports missing capacity separately.
-                    closed: eligibility.is_err_and(|reason| reason != Ineligible::NoCapacity)
-                        || gossip.is_some_and(|said| says_unreached(said)),
+                    closed: match eligibility {
+                        Err(reason) if reason != Ineligible::NoCapacity => Some(Closed::Ineligible(reason)),
+                        _ => gossip.filter(|said| says_unreached(said)).map(|_| Closed::NoInbound),
+                    },
                     outdated: gossip
                         .and_then(|said| feature_level_of(&said.version))
                         .is_some_and(|level| level < needed),

@@ -15,6 +15,7 @@ use fabric::human;
 use fabric::ids::{MachineId, NodeId};
 use fabric::limits::PLACE_CANDIDATES_MAX;
 use fabric::model::{Capacity, Hypervisor, MachineSpec, Name, Pressure};
+use raft_store::state::Ineligible;
 use thiserror::Error;
 
 pub use image::ImageRoom;
@@ -23,6 +24,20 @@ pub use image::ImageRoom;
 const PRESSURE_STEP: u8 = 20;
 /// Points that a step costs: a node under full pressure counts as if a quarter less of it were free.
 const PRESSURE_STEP_POINTS: i64 = 50;
+
+/// The maximum number of nodes that a refusal names.
+const NAMED_NODES_MAX: usize = 3;
+
+/// The reason why a node takes no new machines of a tenant. The message follows the node's name.
+#[derive(Debug, Error, Clone, Copy, PartialEq, Eq)]
+pub enum Closed {
+    /// The ledger excludes the node.
+    #[error("{0}")]
+    Ineligible(Ineligible),
+    /// The node reports that no peer can connect to it.
+    #[error("accepts no connections from other nodes")]
+    NoInbound,
+}
 
 /// A node as the scheduler sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,8 +56,8 @@ pub struct Candidate {
     pub alive: bool,
     /// Its disk is nearly full, as it gossips itself.
     pub full: bool,
-    /// Cordoned, draining, absent by plan, out of reach or for other tenants: it takes no new machines.
-    pub closed: bool,
+    /// Set if the node takes no new machines of the tenant.
+    pub closed: Option<Closed>,
     /// Its program is older than the cluster's feature level.
     pub outdated: bool,
     /// How it runs virtual machines, from gossip.
@@ -82,12 +97,10 @@ pub enum NoPlace {
         why: String,
     },
     /// No node is open at all.
-    #[error("no node takes new machines: {alive} alive, {closed} of them cordoned, draining or absent")]
+    #[error("no node takes new machines: {reasons}")]
     Closed {
-        /// Nodes alive.
-        alive: usize,
-        /// Of these, closed.
-        closed: usize,
+        /// The reasons of the first few nodes.
+        reasons: String,
     },
     /// No open node runs machines.
     #[error("no node that takes new machines can run any: its log says what its host lacks ({})", nodes.join(", "))]
@@ -221,8 +234,8 @@ fn untried(node: &Candidate, spec: &MachineSpec) -> Option<String> {
 pub fn obstacle(node: &Candidate, spec: &MachineSpec) -> Option<String> {
     if !node.alive {
         Some("it is not reachable".into())
-    } else if node.closed {
-        Some("it takes no new machines (cordoned, draining, absent, out of reach or for other tenants)".into())
+    } else if let Some(reason) = node.closed {
+        Some(format!("it {reason}"))
     } else if let Some(why) = lack(node, spec).or_else(|| obstruction(node)) {
         Some(why)
     } else if !fits(node, spec) {
@@ -284,11 +297,33 @@ fn tie_break(machine: MachineId, node: NodeId) -> [u8; 32] {
     *blake3::Hasher::new().update(&machine.0).update(&node.0).finalize().as_bytes()
 }
 
+/// Lists why nodes are unusable. Nodes outside the tenant's pool come last, since they need no repair.
+fn closed_reasons(inventory: &Inventory) -> String {
+    let (mut reasons, mut outside_pool) = (Vec::new(), Vec::new());
+    for Candidate { name, closed, .. } in inventory.values() {
+        match closed {
+            Some(Closed::Ineligible(reason @ (Ineligible::OtherTenant | Ineligible::NotDedicated))) => {
+                outside_pool.push(format!("{name} {reason}"));
+            }
+            Some(reason) => reasons.push(format!("{name} {reason}")),
+            None => reasons.push(format!("{name} is not reachable")),
+        }
+    }
+    reasons.sort();
+    outside_pool.sort();
+    reasons.append(&mut outside_pool);
+    match reasons.len() {
+        0 => "there is no candidate".to_owned(),
+        1..=NAMED_NODES_MAX => reasons.join(", "),
+        count => format!("{}, and {} more", reasons[..NAMED_NODES_MAX].join(", "), count - NAMED_NODES_MAX),
+    }
+}
+
 fn explain(spec: &MachineSpec, inventory: &Inventory) -> NoPlace {
     let alive: Vec<_> = inventory.values().filter(|node| node.alive).collect();
-    let open: Vec<_> = alive.iter().filter(|node| !node.closed).collect();
+    let open: Vec<_> = alive.iter().filter(|node| node.closed.is_none()).collect();
     let Some(roomy) = open.iter().max_by_key(|node| (node.free.memory_bytes, node.id)) else {
-        return NoPlace::Closed { alive: alive.len(), closed: alive.len() };
+        return NoPlace::Closed { reasons: closed_reasons(inventory) };
     };
     if open.iter().all(|node| node.declared == Capacity::default()) {
         return NoPlace::Nowhere { nodes: open.iter().take(3).map(|node| node.name.to_string()).collect() };

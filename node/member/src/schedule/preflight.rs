@@ -44,11 +44,11 @@ pub fn checks(spec: &MachineSpec, node: &Candidate, image_bytes: Option<u64>) ->
         ),
         check(
             "node",
-            node.alive && !node.closed,
+            node.alive && node.closed.is_none(),
             format!("{name} takes machines"),
-            match node.alive {
-                true => format!("{name} takes no new machines (cordoned, draining, absent or out of reach)"),
-                false => format!("{name} is not reachable"),
+            match node.closed {
+                Some(reason) if node.alive => format!("{name} {reason}"),
+                _ => format!("{name} is not reachable"),
             },
         ),
         check(
@@ -104,13 +104,13 @@ mod tests {
         let image = found.iter().find(|check| check.name == "image").unwrap();
         assert_eq!(image.words, "n2 fetches its image first, 80 MiB, while the machine runs");
         let image_room = ImageRoom::Lacking { needed: 80 << 20 };
-        let mut bad = Candidate { full: true, closed: true, image_room, ..good };
+        let mut bad = Candidate { full: true, closed: Some(crate::schedule::Closed::NoInbound), image_room, ..good };
         bad.free.memory_bytes = 1 << 20;
         let pinned = MachineSpec { pinned: Some(NodeId([7; 32])), ..spec };
         let words = obstacles(&checks(&pinned, &bad, None)).unwrap();
         for part in [
             "pinned to another",
-            "n2 takes no new machines",
+            "n2 accepts no connections",
             "disk of n2 is nearly full",
             "4 CPU and 1 MiB free of",
             "no room for its image, which takes 80 MiB",

@@ -130,9 +130,9 @@ fn dead_and_closed_nodes_take_nothing() {
     let mut dead = node(1, 8);
     dead.alive = false;
     let mut closed = node(2, 8);
-    closed.closed = true;
+    closed.closed = Some(Closed::Ineligible(Ineligible::OtherTenant));
     let error = plan(MACHINE, &spec(1 << 30), &inventory([dead, closed])).unwrap_err();
-    assert_eq!(error, NoPlace::Closed { alive: 1, closed: 1 });
+    assert_eq!(error.to_string(), "no node takes new machines: n1 is not reachable, n2 is dedicated to another tenant");
 }
 
 #[test]
@@ -189,7 +189,7 @@ proptest! {
     #[test]
     fn candidates_always_fit(frees in proptest::collection::vec((0u64..16, any::<bool>(), any::<bool>()), 0..40), need in 0u64..16) {
         let nodes = inventory(frees.iter().enumerate().map(|(at, (free, alive, closed))| Candidate {
-            alive: *alive, closed: *closed, ..node(at as u8, *free)
+            alive: *alive, closed: closed.then_some(Closed::NoInbound), ..node(at as u8, *free)
         }));
         let spec = spec(need << 30);
         let first = plan(MACHINE, &spec, &nodes);
@@ -198,12 +198,12 @@ proptest! {
             prop_assert!(!ranked.is_empty() && ranked.len() <= PLACE_CANDIDATES_MAX);
             for id in &ranked {
                 let node = &nodes[id];
-                prop_assert!(node.alive && !node.closed && node.free.memory_bytes >= need << 30);
+                prop_assert!(node.alive && node.closed.is_none() && node.free.memory_bytes >= need << 30);
             }
             let distinct: std::collections::BTreeSet<_> = ranked.iter().collect();
             prop_assert_eq!(distinct.len(), ranked.len());
         } else {
-            prop_assert!(nodes.values().all(|n| !n.alive || n.closed || n.free.memory_bytes < need << 30));
+            prop_assert!(nodes.values().all(|n| !n.alive || n.closed.is_some() || n.free.memory_bytes < need << 30));
         }
     }
 }

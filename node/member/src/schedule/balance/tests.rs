@@ -129,7 +129,12 @@ fn clusters() -> impl Strategy<Value = (Vec<Candidate>, Vec<Weight>)> {
             .map(|(number, (gib, in_zone, closed, full))| {
                 let mut node = fixtures::candidate(number);
                 (node.declared.memory_bytes, node.free.memory_bytes) = (gib * 4 * GIB, gib * 4 * GIB);
-                Candidate { zone: if in_zone { "a".into() } else { String::new() }, closed, full, ..node }
+                Candidate {
+                    zone: if in_zone { "a".into() } else { String::new() },
+                    closed: closed.then_some(crate::schedule::Closed::NoInbound),
+                    full,
+                    ..node
+                }
             })
             .collect();
         let machines = (1..).zip(machines).map(|(number, (on, gib, exclusive, fixed, service))| {
@@ -164,7 +169,7 @@ proptest! {
                 let coming = steps.iter().filter(|step| step.to == *to);
                 let sizes = coming.filter_map(|step| machines.iter().find(|machine| machine.machine == step.machine));
                 let bytes: u64 = sizes.map(|machine| machine.guaranteed.memory_bytes).sum();
-                prop_assert!(bytes <= node.free.memory_bytes && (bytes == 0 || !(node.closed || node.full)));
+                prop_assert!(bytes <= node.free.memory_bytes && (bytes == 0 || !(node.closed.is_some() || node.full)));
             }
             let next = after(&machines, &steps);
             let (before, now) = (loads(&all, &machines), loads(&all, &next));
