@@ -6,7 +6,11 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use fabric::human;
 use fabric::ids::Digest;
+use smartnode_api::client::segment;
+use smartnode_api::limits::DENIALS_DEFAULT;
+use smartnode_api::types::{DeniedRequest, List};
 use smartnode_backup::audit::Chain;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -24,6 +28,18 @@ const LINE_BYTES_MAX: u64 = 64 << 10;
 pub enum AuditCommand {
     /// Print the whole audit as lines of JSON: smartnode audit export > audit.jsonl
     Export,
+    /// List the requests that nodes have denied, newest first
+    Denied {
+        /// Query only this node
+        #[arg(long, value_name = "NODE")]
+        node: Option<String>,
+        /// Show only callers or addresses that contain this text
+        #[arg(long, value_name = "TEXT")]
+        caller: Option<String>,
+        /// Show at most this many entries, up to 2000
+        #[arg(long, value_name = "N", default_value_t = DENIALS_DEFAULT)]
+        last: usize,
+    },
     /// Check the chain of hashes in an export; needs no cluster
     Verify {
         /// The export; - reads it from stdin.
@@ -62,8 +78,49 @@ fn verify(file: &Path, has: Option<Digest>) -> Result<Chain> {
     }
 }
 
+fn denied_row(entry: &DeniedRequest) -> Vec<String> {
+    vec![
+        human::age(output::now_ms(), entry.last_ms),
+        entry.node.clone(),
+        if entry.caller.is_empty() { "-".to_owned() } else { entry.caller.clone() },
+        entry.from.clone(),
+        format!("{} {}", entry.status, entry.code),
+        match entry.evicted {
+            0 => entry.count.to_string(),
+            evicted => format!("{} (+{evicted} evicted)", entry.count),
+        },
+        format!("{} {}{}", entry.method, entry.path, if entry.dry_run { " (dry run)" } else { "" }),
+    ]
+}
+
+async fn list_denied(global: &Global, node: Option<String>, caller: Option<String>, last: usize) -> Result<()> {
+    let mut path = format!("/v1/audit/denied?last={last}");
+    path.extend(node.map(|node| format!("&node={}", segment(&node))));
+    path.extend(caller.map(|caller| format!("&caller={}", segment(&caller))));
+    let mut session = Session::new(global.clone())?;
+    let list: List<DeniedRequest> = session.client.get(&path).await?;
+    let callers: Vec<String> = list.items.iter().map(|entry| entry.caller.escape_default().to_string()).collect();
+    output::one(global.output, &list, &callers.join("\n"), || {
+        let rows: Vec<_> = list.items.iter().map(denied_row).collect();
+        output::table(&["last", "node", "caller", "from", "result", "count", "request"], &rows)
+    })?;
+    if !list.unreachable.is_empty() {
+        session.say(&format!("warning: the list is incomplete: no response from {}", list.unreachable.join(", ")));
+    }
+    if list.partial {
+        session.say(output::WORKER);
+    }
+    if list.items.len() == last {
+        session.say("older entries may exist: use --last, --node or --caller");
+    }
+    Ok(())
+}
+
 /// `audit`.
 pub async fn run(global: &Global, command: AuditCommand) -> Result<()> {
+    if let AuditCommand::Denied { node, caller, last } = command {
+        return list_denied(global, node, caller, last).await;
+    }
     let AuditCommand::Verify { file, has } = command else {
         let mut lines = Session::new(global.clone())?.client.lines("/v1/audit", None).await?;
         while let Some(bytes) = lines.bytes().await? {

@@ -1,0 +1,35 @@
+//! The interface between the admin port and node administration.
+
+use async_trait::async_trait;
+
+use super::{NodeView, One, OperationView, Page, Result, Write};
+use crate::types::{DeniedRequest, UpdateNode};
+
+/// Operators' changes to nodes.
+#[async_trait]
+pub trait NodeAdminBackend: Send + Sync {
+    /// Sets a node's zone or labels, and locks them against changes by the node.
+    async fn update_node(&self, write: &Write, node: &str, update: UpdateNode) -> Result<One<NodeView>>;
+    /// Moves the misplaced machines and volumes of one node, or of all nodes, into their tenants' pools.
+    async fn relocate(&self, write: &Write, node: Option<&str>) -> Result<OperationView>;
+}
+
+/// Selects denied requests.
+#[derive(Debug, Clone)]
+pub struct DenialQuery {
+    /// The only node to query.
+    pub node: Option<String>,
+    /// Text that the caller or its address must contain.
+    pub caller: String,
+    /// The maximum number of entries.
+    pub last: usize,
+}
+
+/// The audit of denied requests.
+#[async_trait]
+pub trait DenialBackend: Send + Sync {
+    /// Records one request, adding the time. Does no IO.
+    fn record_denial(&self, request: DeniedRequest);
+    /// Returns the matching entries, newest first.
+    async fn denials(&self, query: DenialQuery) -> Result<Page<DeniedRequest>>;
+}
