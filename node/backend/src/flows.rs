@@ -43,7 +43,7 @@ impl NodeBackend {
     }
 
     /// The operation of a dry run: it has ended, and lists the moves that would be made.
-    fn rehearsed(
+    pub(super) fn rehearsed(
         &self,
         kind: &str,
         (tenant, subject): (Option<&Name>, &Name),
@@ -79,9 +79,19 @@ impl NodeBackend {
             return Vec::new();
         }
         let parties = self.cluster.ledger.read(|state| many::parties(state, state.machines_on(node)));
-        let (from, mut taken) = (self.cluster.node_name(node), Taken::default());
+        self.plan_moves(node, &parties, &mut Taken::default())
+    }
+
+    /// Selects a destination for each placement group that leaves a node, and adds its resources to `taken`.
+    pub(super) fn plan_moves(
+        &self,
+        node: NodeId,
+        parties: &[Vec<MachineRecord>],
+        taken: &mut Taken,
+    ) -> Vec<MachineMove> {
+        let from = self.cluster.node_name(node);
         let plan = parties.iter().flat_map(|party| {
-            let chosen = destination::choose(&self.cluster, &party[0], node, None, &taken);
+            let chosen = destination::choose(&self.cluster, &party[0], node, None, taken);
             chosen.iter().for_each(|to| party.iter().for_each(|record| taken.add(*to, record)));
             let (to, reason) = match chosen {
                 Ok(to) => (Some(self.cluster.node_name(to)), None),
@@ -269,7 +279,7 @@ impl OperationBackend for NodeBackend {
         if write.dry_run {
             self.write(write, command).await?;
             let volumes = match self.cluster.role {
-                Role::Voter => leaving::rehearse(&self.cluster, node.id),
+                Role::Voter => leaving::rehearse(&self.cluster, node.id, leaving::Selection::All),
                 Role::Worker | Role::Witness => Vec::new(),
             };
             return self.rehearsed("drain", (None, &node.name), (self.rehearse_drain(node.id), volumes));
@@ -335,6 +345,7 @@ impl OperationBackend for NodeBackend {
         if let Some(view) = before.as_ref().filter(|view| view.state != OperationState::Failed) {
             return Ok(view.clone());
         }
+        self.turn_to_write(&write.caller).await?;
         if request.is_some() || write.if_revision.is_some() {
             self.cluster.ledger.linearizable().await?;
         }

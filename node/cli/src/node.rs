@@ -1,4 +1,4 @@
-//! `node list`, `inspect`, `add`, `upgrade`, `cordon`, `uncordon`, `drain`, `balance` and `remove`.
+//! The `node` commands.
 
 use std::time::Duration;
 
@@ -7,7 +7,9 @@ use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
 use smartnode_api::client::segment;
-use smartnode_api::types::{Answer, BalanceNodes, Node, Operation, Pressure, Role};
+use smartnode_api::types::{
+    Answer, BalanceNodes, DedicateNode, Dedication, Node, Operation, Pressure, Role, UpdateNode,
+};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
@@ -33,6 +35,8 @@ pub enum NodeCommand {
     Add(super::hosts::AddArgs),
     /// Take all nodes through an upgrade by SSH, one after the other; stops at the first that is not well
     Upgrade(super::hosts::UpgradeArgs),
+    /// Set a node's zone or labels; the node cannot override them afterwards
+    Update(UpdateArgs),
     /// Place no new machines on a node
     Cordon(NodeName),
     /// Place machines on a node again, and end its drain
@@ -47,6 +51,11 @@ pub enum NodeCommand {
         /// Give it back to all tenants
         #[arg(long)]
         end: bool,
+    },
+    /// Move only the machines and volumes that a dedication has left on the wrong nodes
+    Relocate {
+        /// Name or id of the node to move them from [default: all nodes]
+        node: Option<String>,
     },
     /// Even out the nodes: move machines from full nodes to empty ones; nothing moves while they are nearly even
     Balance(BalanceArgs),
@@ -64,16 +73,49 @@ pub enum NodeCommand {
 async fn dedicate(session: &mut Session, node: &str, end: bool) -> Result<(), CliError> {
     let tenant = session.global.tenant.clone().filter(|_| !end);
     let words = match (&tenant, end) {
-        (Some(tenant), _) => {
-            format!("{node} is for tenant {tenant} alone; machines stay where they are until they are moved")
-        }
+        (Some(tenant), _) => format!("{node} is dedicated to tenant {tenant}"),
         (None, true) => format!("{node} is for all tenants"),
         (None, false) => {
             return Err(CliError::new(Exit::Usage, "no tenant was named").hint("add --tenant NAME, or --end"));
         }
     };
-    session.write_only(Method::PUT, &path(node, "/tenant"), &smartnode_api::types::DedicateNode { tenant }).await?;
+    let dedication: Dedication = session.write(Method::PUT, &path(node, "/tenant"), &DedicateNode { tenant }).await?;
+    dedication.warnings.iter().for_each(|warning| session.say(&format!("warning: {warning}")));
     session.say_done(&words)
+}
+
+/// `node update`.
+#[derive(Debug, Args)]
+pub struct UpdateArgs {
+    /// Name or id of the node.
+    node: String,
+    /// Set the failure domain; an empty value removes it
+    #[arg(long, value_name = "ZONE")]
+    zone: Option<String>,
+    /// Add or replace a label (repeatable)
+    #[arg(long, value_name = "KEY=VALUE")]
+    label: Vec<String>,
+    /// Remove a label (repeatable)
+    #[arg(long, value_name = "KEY")]
+    remove_label: Vec<String>,
+}
+
+async fn update(session: &mut Session, args: UpdateArgs) -> Result<(), CliError> {
+    let mut body = UpdateNode { zone: args.zone, remove_labels: args.remove_label, ..UpdateNode::default() };
+    for label in &args.label {
+        let (key, value) = label.split_once('=').unwrap_or((label, ""));
+        body.labels.insert(key.to_owned(), value.to_owned());
+    }
+    if body == UpdateNode::default() {
+        return Err(CliError::new(Exit::Usage, "nothing to update").hint("add --zone, --label or --remove-label"));
+    }
+    let node: Answer<Node> = session.write(Method::PATCH, &path(&args.node, ""), &body).await?;
+    output::one(session.global.output, &node, &node.item.name, || format!("{}\n", node.item.name))
+}
+
+/// Prints a warning if removing the node ends a tenant's isolation.
+pub fn warn_of_removal(session: &Session, node: &Node) {
+    node.removal_warning.iter().for_each(|warning| session.say(&format!("warning: {warning}")));
 }
 
 /// `node balance`.
@@ -116,6 +158,7 @@ impl Row for Node {
         "id",
         "kernel",
         "due",
+        "tenant",
     ];
     fn name(&self) -> String {
         self.name.clone()
@@ -157,6 +200,7 @@ impl Row for Node {
             self.id.chars().take(10).collect(),
             self.gossip.as_ref().map(|it| it.kernel.clone()).filter(|it| !it.is_empty()).unwrap_or_else(|| "-".into()),
             due(self),
+            self.dedicated_to.clone().unwrap_or_else(|| "-".into()),
         ]
     }
 }
@@ -221,6 +265,12 @@ pub async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliE
             let operation: Operation = session.write(Method::POST, &path(&args.node, "/drain"), &none).await?;
             moving::finish(session, operation).await
         }
+        NodeCommand::Update(args) => update(session, args).await,
+        NodeCommand::Relocate { node } => {
+            let query = node.map(|node| format!("?node={}", segment(&node))).unwrap_or_default();
+            let operation: Operation = session.write(Method::POST, &format!("/v1/relocate{query}"), &none).await?;
+            moving::finish(session, operation).await
+        }
         NodeCommand::Dedicate { node, end } => dedicate(session, &node, end).await,
         NodeCommand::Balance(BalanceArgs { auto: None }) => moving::balance(session).await,
         NodeCommand::Balance(BalanceArgs { auto: Some(wanted) }) => {
@@ -235,6 +285,7 @@ pub async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliE
             // A worker does not know the other nodes. The answer to the request will say that a worker may not remove
             // them.
             let known = session.client.get::<Answer<Node>>(&path(&node, "")).await;
+            known.iter().for_each(|known| warn_of_removal(session, &known.item));
             let last = known.map(|known| known.item.last_copies).unwrap_or_default();
             crate::kept::tell_of_node(session, &node).await;
             session.confirm(&match last.is_empty() {

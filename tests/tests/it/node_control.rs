@@ -1,0 +1,178 @@
+//! Operators' control over workers and dedicated nodes, and the audit of denied requests.
+
+use serde_json::Value;
+use smartnode_tests::machines::IDLE;
+use smartnode_tests::tenants::{Tenant, words};
+use smartnode_tests::{Cluster, Reply, http, poll};
+
+/// The voter n1 and the worker n2.
+fn with_worker(tag: &str) -> Cluster {
+    let mut cluster = Cluster::hosts(2, tag);
+    cluster.init();
+    let created = run(&cluster, "token create --role worker -o json").ok().json();
+    cluster.join(1, created["token"].as_str().unwrap());
+    cluster.wait_ready(1);
+    cluster.wait_alive(0, 2);
+    cluster
+}
+
+fn run(cluster: &Cluster, line: &str) -> Reply {
+    cluster.cli(0, &words(line))
+}
+
+#[track_caller]
+fn expect_text(cluster: &Cluster, line: &str, text: &str) {
+    let reply = run(cluster, line);
+    assert!(reply.stdout.contains(text) || reply.stderr.contains(text), "{line}: no {text:?} in {reply:?}");
+}
+
+fn denied(cluster: &Cluster, flags: &str) -> Vec<Value> {
+    run(cluster, &format!("audit denied -o json {flags}")).ok().json()["items"].as_array().unwrap().clone()
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_worker_cannot_override_an_operator() {
+    let mut cluster = with_worker("locks");
+    cluster.cli(1, &words("node cordon n2")).ok();
+    cluster.cli(1, &words("node uncordon n2")).ok();
+    run(&cluster, "node cordon n2").ok();
+    cluster.cli(1, &words("node uncordon n2")).expect(4, &["cordon set by an operator"]);
+    run(&cluster, "node update n2 --zone rack-1 --label disk=ssd").ok();
+    assert_eq!(cluster.cli(1, &words("node update n2 --zone own")).code, 4);
+
+    let saved = cluster.lab.host(1).data_dir.join("denied.jsonl");
+    poll::until("the worker saves its denied requests", || saved.exists().then_some(()));
+    cluster.stop(1);
+    expect_text(&cluster, "audit denied", "no response from n2");
+    cluster.lab.start_daemon(1, &words("start --zone own --label disk=hdd")).unwrap();
+    poll::until("the worker's labels are refused", || {
+        cluster.log(1).contains("labels set by an operator").then_some(())
+    });
+    let node = cluster.get(0, "/v1/nodes/n2").unwrap();
+    assert!(node["zone"] == "rack-1" && node["labels"]["disk"] == "ssd" && node["cordoned"] == true, "{node}");
+    poll::until("the voter reads the worker's audit from before the restart", || {
+        denied(&cluster, "").into_iter().find(|entry| entry["node"] == "n2" && entry["path"] == "/v1/nodes/n2/uncordon")
+    });
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn denied_requests_are_audited_outside_the_ledger() {
+    let mut cluster = Cluster::hosts(1, "denied");
+    cluster.init();
+    let acme = Tenant::create(&cluster, "acme", "");
+    let socket = cluster.lab.host(0).admin_socket();
+    let bearer = format!("Authorization: Bearer {}", acme.token);
+    let send = |method, path: &str, body| http::ask(&socket, method, path, &[&bearer], body).status;
+    assert_eq!(send("GET", "/v1/tenants/default/machines", ""), 404);
+    assert_eq!(send("GET", "/v1/tenants/acme/machines/absent", ""), 404);
+    assert_eq!(send("POST", "/v1/nodes/n1/cordon", "{}"), 403);
+    assert_eq!(send("POST", "/v1/tenants/acme/machines?dry_run=true", r#"{"hunter2": 1}"#), 422);
+    let head = format!(
+        "POST /v1/tenants/acme/machines HTTP/1.1\r\nHost: localhost\r\n{bearer}\r\nContent-Length: 99999999\r\n\r\n"
+    );
+    assert_eq!(http::Answer::read(&mut http::open(&socket, &head)).status, 413);
+    for n in 0..80 {
+        http::ask(&socket, "GET", &format!("/v1/nodes/{n}"), &["Authorization: Bearer wrong"], "");
+    }
+    assert_eq!(send("GET", &format!("/v1/{}", acme.token), ""), 422);
+
+    let summary = |entry: &Value| format!("{} {}", entry["status"], entry["dry_run"]);
+    let mut entries: Vec<String> = denied(&cluster, "--caller acme").iter().map(summary).collect();
+    entries.sort();
+    assert_eq!(entries, ["403 false", "404 false", "413 false", "422 true"]);
+    let all = denied(&cluster, "");
+    assert_eq!(all.iter().filter(|entry| entry["caller"] == "").count(), 50);
+    let text = Value::from(all).to_string();
+    assert!(!text.contains("hunter2") && !text.contains(&acme.token));
+    assert!(!run(&cluster, "audit export").ok().stdout.contains("token acme/"));
+    assert_eq!(acme.cli("audit denied").code, 4);
+    the_console_lists_denials_and_edits_nodes(&cluster);
+}
+
+fn the_console_lists_denials_and_edits_nodes(cluster: &Cluster) {
+    let browser = crate::console::open_console(cluster);
+    let save = || {
+        browser.press("Save");
+        browser.sees("has accepted it");
+    };
+    browser.go("events/denied");
+    browser.sees("POST /v1/tenants/acme/machines (dry run)");
+    browser.go("do/node-update/n1");
+    browser.fill("Labels", "disk=ssd");
+    save();
+    browser.go("do/node-dedicate/n1");
+    browser.fill("Tenant", "acme");
+    save();
+    browser.go("do/tenant-placement/acme");
+    browser.until("!document.querySelector('#field-required').click()");
+    browser.sees("--require-dedicated=true");
+    save();
+    browser.go("do/node-dedicate/n1");
+    browser.fill("Tenant", "default");
+    browser.sees("its machines cannot be scheduled");
+    browser.go("do/node-relocate");
+    browser.sees("No machine has to move");
+    browser.go("nodes/n1");
+    browser.sees("disk=ssd");
+}
+
+fn node_of(cluster: &Cluster, tenant: &str, machine: &str) -> Value {
+    cluster.get(0, &format!("/v1/tenants/{tenant}/machines/{machine}")).unwrap()["placement"]["node"].clone()
+}
+
+fn misplaced_machines_are_reported_and_relocated(cluster: &Cluster) {
+    run(cluster, "node cordon n1").ok();
+    for (tenant, arguments) in [("acme", "own"), ("default", "guest"), ("default", "writer --volume data:/data")] {
+        let flags = "--image base --network none --cpu 0.01 --stop-timeout 1s --wait";
+        let line = format!("--tenant {tenant} machine create {arguments} {flags} -- /bin/sh -c");
+        cluster.cli(0, &[&words(&line)[..], &[IDLE]].concat()).ok();
+    }
+    run(cluster, "machine delete writer --yes --wait").ok();
+    expect_text(cluster, "node dedicate n2 --tenant acme", "smartnode node relocate");
+    expect_text(cluster, "status", "misplaced: 1 machine and 1 volume of tenant default");
+    expect_text(cluster, "node relocate --dry-run", "n1 is cordoned");
+    run(cluster, "node uncordon n1").ok();
+    run(cluster, "node relocate --wait").ok();
+    assert_eq!([node_of(cluster, "default", "guest"), node_of(cluster, "acme", "own")], ["n1", "n2"]);
+    assert!(!run(cluster, "status").stdout.contains("misplaced"));
+    assert_eq!(cluster.get(0, "/v1/nodes/n2").unwrap()["cordoned"], false);
+}
+
+fn dedications_are_shown(cluster: &Cluster) {
+    expect_text(cluster, "node list", "acme");
+    expect_text(cluster, "node inspect n2", "dedicated_to: acme");
+    expect_text(cluster, "audit export", "n2 to tenant acme");
+    expect_text(cluster, "node dedicate n2 --tenant default --dry-run", "takes n2 away from tenant acme");
+    expect_text(cluster, "machine move guest --to n2", "is dedicated to another tenant");
+    expect_text(cluster, "--tenant acme machine move own", "n1 is not one of the tenant's dedicated nodes");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn dedicated_nodes_report_every_loss_of_isolation() {
+    let mut cluster = with_worker("dedicate");
+    run(&cluster, "tenant create acme").ok();
+    run(&cluster, "volume create data --size 32MiB").ok();
+    for tenant in ["default", "acme"] {
+        run(&cluster, &format!("--tenant {tenant} image from-host base /bin/sh /bin/sleep")).ok();
+    }
+    misplaced_machines_are_reported_and_relocated(&cluster);
+    dedications_are_shown(&cluster);
+
+    cluster.kill_host(1);
+    for flag in ["--dry-run", "--yes"] {
+        expect_text(&cluster, &format!("node remove n2 --force {flag}"), "will be scheduled on shared nodes");
+    }
+    expect_text(&cluster, "status", "isolation ended");
+    run(&cluster, "tenant update acme --require-dedicated").ok();
+    expect_text(&cluster, "status", "requires dedicated nodes and has none");
+    run(&cluster, "--tenant acme machine create new --image base --network none --cpu 0.01 -- /bin/sleep 999").ok();
+    assert!(node_of(&cluster, "acme", "new").is_null());
+    run(&cluster, "tenant update acme --require-dedicated=false").ok();
+    poll::until("the machine is scheduled on the shared node", || {
+        (node_of(&cluster, "acme", "new") == "n1").then_some(())
+    });
+    assert!(!run(&cluster, "status").stdout.contains("isolation ended"));
+}
