@@ -4,6 +4,7 @@
 //! into the networks, volumes and services that the cluster should have. All of it is pure: files come through
 //! [`Files`], the environment is an argument, and no node is contacted.
 
+mod budget;
 pub mod export;
 pub mod files;
 mod forms;
@@ -14,6 +15,7 @@ mod problem;
 mod variables;
 mod yaml;
 
+pub use budget::{TEXT_BYTES_MAX, within_limit};
 pub use files::Files;
 pub use forms::print::Printed;
 pub use load::{Project, Sources, Wishes, find, load};

@@ -1,9 +1,10 @@
 //! A project on its way to a node: resolved, with the files and variables that its plan reads, and no others.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use crate::budget::{TEXT_BYTES_MAX, within_limit};
 use crate::files::{Files, Found};
 use crate::load::{Project, Sources, load};
 use crate::plan::plan;
@@ -71,6 +72,39 @@ impl Files for Watched<'_> {
     }
 }
 
+/// A parcel with its compose file. Limits the total size of the distinct files that are read.
+struct Limited<'a> {
+    parcel: &'a Parcel,
+    compose_path: &'a str,
+    compose_text: &'a str,
+    counted: RefCell<BTreeSet<String>>,
+    total_bytes: Cell<usize>,
+}
+
+impl Limited<'_> {
+    fn check(&self) -> Result<()> {
+        within_limit("the compose file and the files it reads have", self.total_bytes.get(), TEXT_BYTES_MAX)
+    }
+}
+
+impl Files for Limited<'_> {
+    fn find(&self, path: &str) -> Option<Found> {
+        if path == self.compose_path { Some(Found::File) } else { self.parcel.find(path) }
+    }
+
+    fn read(&self, path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
+        let bytes = match path == self.compose_path {
+            true => self.compose_text.as_bytes(),
+            false => &self.parcel.files.get(path).ok_or(io::ErrorKind::NotFound)?.bytes,
+        };
+        if self.counted.borrow_mut().insert(path.to_owned()) {
+            self.total_bytes.update(|total| total + bytes.len());
+        }
+        self.check().map_err(io::Error::other)?;
+        Ok(bytes[..bytes.len().min(bytes_max + 1)].to_vec())
+    }
+}
+
 impl Parcel {
     /// What the plan of a project reads of a disk.
     ///
@@ -93,20 +127,29 @@ impl Parcel {
     /// whatever profiles they have.
     ///
     /// # Errors
-    /// The first mistake in the text.
+    /// The first mistake in the text, or an exceeded size limit.
     pub fn load(&self, text: &str, (name, folder): (&str, &str), variables: &Variables) -> Result<Project> {
         let path = crate::files::join(folder, "compose.yaml");
-        let mut disk = self.clone();
-        disk.files.insert(path.clone(), Content { bytes: text.into(), is_program: false });
+        let disk = Limited {
+            parcel: self,
+            compose_path: &path,
+            compose_text: text,
+            counted: RefCell::default(),
+            total_bytes: Cell::new(0),
+        };
         let sources = Sources {
-            files: vec![path],
+            files: vec![path.clone()],
             folder: folder.to_owned(),
             name: Some(name.to_owned()),
             profiles: vec!["*".to_owned()],
             services: vec![],
             variables: variables.clone(),
         };
-        load(&disk, sources)
+        let project = load(&disk, sources);
+        disk.check()?;
+        let project = project?;
+        within_limit("the resolved project has at least", project.root.size().text_bytes, TEXT_BYTES_MAX)?;
+        Ok(project)
     }
 }
 

@@ -31,6 +31,8 @@ pub struct Problem {
     pub what: String,
     /// A way to fix it.
     pub hint: Option<String>,
+    /// The cause is a size limit.
+    pub is_too_large: bool,
 }
 
 /// The result of an operation on files.
@@ -44,7 +46,12 @@ impl Problem {
 
     /// A problem without a position.
     pub fn new(what: impl Into<String>) -> Self {
-        Problem { place: None, path: String::new(), what: what.into(), hint: None }
+        Problem { place: None, path: String::new(), what: what.into(), hint: None, is_too_large: false }
+    }
+
+    /// Sets the position.
+    pub(crate) fn placed(self, place: &Place) -> Self {
+        Problem { place: Some(place.clone()), ..self }
     }
 
     /// Adds a hint.

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use granit_parser::{Event, Marker, Parser, Span, StrInput, Tag};
 
+use crate::budget::{Budget, MAP_BYTES, Size, VALUE_BYTES};
 use crate::problem::{Place, Problem, Result};
 use explain::explain;
 
-/// Most nodes of a file, aliases counted with their content. The limit stops files whose anchors contain each other
-/// many times.
-const NODES_MAX: usize = 200_000;
+/// Longest key. YAML itself allows 1,024 characters unless the key starts with `?`.
+const KEY_BYTES_MAX: usize = 4_096;
 /// Deepest nesting of a file; compose files need some ten levels.
 const DEPTH_MAX: usize = 64;
 
@@ -171,18 +171,29 @@ impl Node {
         self.items(key).iter().filter_map(Node::text).map(str::to_owned).collect()
     }
 
-    /// The number of values in this node, and the depth of their nesting.
-    fn extent(&self) -> (usize, usize) {
-        let add = |(all, levels): (usize, usize), inner: &Node| {
-            let (more, below) = inner.extent();
-            (all + more, levels.max(below))
+    /// Measures this node and all nested values.
+    pub(crate) fn size(&self) -> Size {
+        let text_bytes = self.text().map_or(0, str::len);
+        let mut size = Size { values: 1, depth: 1, text_bytes, memory_bytes: self.own_bytes() };
+        let mut add = |key: Option<&String>, inner: Size| {
+            size.values += inner.values;
+            size.depth = size.depth.max(inner.depth + 1);
+            size.text_bytes += inner.text_bytes + key.map_or(0, String::len);
+            size.memory_bytes += inner.memory_bytes + key.map_or(0, |key| VALUE_BYTES + key.len());
         };
-        let (inner, levels) = match &self.value {
-            Value::List(list) => list.iter().fold((0, 0), add),
-            Value::Map(map) => map.values().fold((0, 0), add),
-            _ => (0, 0),
-        };
-        (inner + 1, levels + 1)
+        self.list().iter().for_each(|item| add(None, item.size()));
+        self.map().into_iter().flatten().for_each(|(key, item)| add(Some(key), item.size()));
+        size
+    }
+
+    /// Estimated memory without nested values.
+    fn own_bytes(&self) -> usize {
+        match &self.value {
+            // The first entries are stored in the map's own allocation.
+            Value::Map(map) if !map.is_empty() => VALUE_BYTES + MAP_BYTES.saturating_sub(map.len() * VALUE_BYTES),
+            Value::List(_) => 2 * VALUE_BYTES,
+            _ => VALUE_BYTES + self.text().map_or(0, str::len),
+        }
     }
 }
 
@@ -190,14 +201,14 @@ impl Node {
 ///
 /// # Errors
 /// The first mistake in the YAML, or a value that compose files may not have.
-pub fn parse(file: &str, text: &str) -> Result<Vec<Node>> {
+pub fn parse(file: &str, text: &str, budget: &Budget) -> Result<Vec<Node>> {
     let options = granit_parser::options! {
         emit_comments: false,
         flow_nesting_limit: DEPTH_MAX,
         block_nesting_limit: DEPTH_MAX,
     };
     let events = Parser::new_from_str_with_options(text, options);
-    let mut reader = Reader { file: file.into(), text, events, anchors: BTreeMap::new(), nodes: 0 };
+    let mut reader = Reader { file: file.into(), text, events, anchors: BTreeMap::new(), budget };
     let mut documents = vec![];
     while let Some((event, span)) = reader.event()? {
         match event {
@@ -215,7 +226,7 @@ struct Reader<'a> {
     text: &'a str,
     events: Parser<'a, StrInput<'a>>,
     anchors: BTreeMap<usize, Node>,
-    nodes: usize,
+    budget: &'a Budget,
 }
 
 impl<'a> Reader<'a> {
@@ -232,27 +243,18 @@ impl<'a> Reader<'a> {
         Place { file: self.file.clone(), line: mark.line(), column: mark.col() + 1 }
     }
 
-    fn count(&mut self, nodes: usize, place: &Place) -> Result<()> {
-        self.nodes += nodes;
-        if self.nodes <= NODES_MAX {
-            return Ok(());
-        }
-        Err(Problem::at(place, format!("the file has more than {NODES_MAX} values, anchors included")))
-    }
-
     fn node(&mut self, event: Event<'a>, span: Span) -> Result<Node> {
         let place = self.place(span.start);
-        self.count(1, &place)?;
         let (anchor, mark, value) = match event {
             Event::Alias { anchor_id, .. } => {
                 let within = || Problem::at(&place, "this alias is a part of what it stands for");
-                let node = self.anchors.get(&anchor_id).cloned().ok_or_else(within)?;
-                let (nodes, levels) = node.extent();
-                self.count(nodes, &place)?;
-                if levels > DEPTH_MAX {
+                let node = self.anchors.get(&anchor_id).ok_or_else(within)?;
+                let size = node.size();
+                self.budget.copy(size).map_err(|error| error.placed(&place))?;
+                if size.depth > DEPTH_MAX {
                     return Err(Problem::at(&place, format!("anchors lead more than {DEPTH_MAX} levels deep")));
                 }
-                return Ok(Node { place, ..node });
+                return Ok(Node { place, ..node.clone() });
             }
             Event::Scalar { value, style, anchor_id, tag, .. } => {
                 let (mark, is_text) = marked(tag.as_deref(), &place)?;
@@ -276,6 +278,8 @@ impl<'a> Reader<'a> {
             _ => return Err(Problem::at(&place, "this is no value")),
         };
         let node = Node { place, mark, value };
+        let anchored_bytes = if anchor == 0 { 0 } else { node.size().memory_bytes };
+        self.budget.charge(node.own_bytes() + anchored_bytes).map_err(|error| error.placed(&node.place))?;
         if anchor != 0 {
             self.anchors.insert(anchor, node.clone());
         }
@@ -314,6 +318,10 @@ impl<'a> Reader<'a> {
                 Value::Plain(name) | Value::Text(name) => name,
                 other => return Err(Problem::at(&key.place, format!("a key is a text, not {}", other.kind()))),
             };
+            if name.len() > KEY_BYTES_MAX {
+                let message = format!("the key has {} bytes; the limit is {KEY_BYTES_MAX}", name.len());
+                return Err(Problem::at(&key.place, message));
+            }
             if let Some(first) = map.get(&name) {
                 let words = format!("`{name}` is here twice, first in line {}", first.place.line);
                 return Err(Problem::at(&key.place, words).hint("keep one of them"));
@@ -360,6 +368,10 @@ mod tests {
 
     use super::*;
 
+    fn parse(file: &str, text: &str) -> Result<Vec<Node>> {
+        super::parse(file, text, &Budget::default())
+    }
+
     fn root(text: &str) -> Node {
         parse("f", text).unwrap().remove(0)
     }
@@ -398,7 +410,7 @@ mod tests {
             let before = format!("*a{}", level - 1);
             text.push_str(&format!("a{level}: &a{level} [{}]\n", [before.as_str(); 10].join(", ")));
         }
-        assert!(told(&text).contains("more than"), "{}", told(&text));
+        assert!(told(&text).contains("the limit is"), "{}", told(&text));
         let chain = |level: usize| format!("a{}: &a{0} [*a{level}]\n", level + 1);
         let deep: String = std::iter::once("a0: &a0 x\n".to_owned()).chain((0..500).map(chain)).collect();
         assert!(told(&deep).contains("levels deep"), "{}", told(&deep));

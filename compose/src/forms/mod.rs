@@ -9,6 +9,7 @@ pub mod service;
 pub(crate) mod short;
 pub mod values;
 
+use crate::budget::{Budget, VALUE_BYTES};
 use crate::problem::{Place, Problem, Result};
 use crate::variables::Variables;
 use crate::yaml::{Map, Mark, Node, Value};
@@ -113,16 +114,19 @@ pub struct Site<'a> {
     pub folder: &'a str,
     /// The environment of this program, and the variables of files such as `.env`.
     pub variables: &'a Variables,
+    /// The project's memory budget.
+    pub budget: &'a Budget,
 }
 
 impl Site<'_> {
     /// The absolute path for one that a file names. `~` is the user's home.
-    pub fn path(&self, path: &str) -> String {
+    pub fn path(&self, path: &str) -> Result<String> {
         let home = self.variables.get("HOME").filter(|_| path == "~" || path.starts_with("~/"));
-        match home {
+        self.budget.charge(home.map_or(self.folder.len(), String::len))?;
+        Ok(match home {
             Some(home) => crate::files::join(home, path.trim_start_matches(['~', '/'])),
             None => crate::files::join(self.folder, path),
-        }
+        })
     }
 }
 
@@ -153,8 +157,17 @@ pub fn take(shape: &Shape, node: Node, site: &Site<'_>) -> Result<Node> {
         }
         Shape::List(items) => Value::List(listed(items, &place, value, site)?),
         Shape::Pairs => Value::Map(pairs(&place, value, &|_| Some(String::new()))?),
-        Shape::Environment => Value::Map(pairs(&place, value, &|name| site.variables.get(name).cloned())?),
-        Shape::Command => Value::List(values::command(&place, value)?),
+        Shape::Environment => {
+            let pairs = pairs(&place, value, &|name| site.budget.substitute(|| site.variables.get(name).cloned()))?;
+            site.budget.check().map_err(|error| error.placed(&place))?;
+            Value::Map(pairs)
+        }
+        Shape::Command => {
+            if let Value::Plain(line) | Value::Text(line) = &value {
+                site.budget.charge(line.split_whitespace().count() * VALUE_BYTES)?;
+            }
+            Value::List(values::command(&place, value)?)
+        }
         scalar => values::scalar(scalar, &place, value, site)?,
     };
     Ok(Node { place, mark, value })
@@ -207,7 +220,10 @@ fn listed(items: &Items, place: &Place, value: Value, site: &Site<'_>) -> Result
         if node.value == Value::Null {
             return Err(within(Problem::at(&node.place, "an item is empty")));
         }
+        let mut charged_bytes = node.size().memory_bytes;
         for long in (items.long)(node, site).map_err(within)? {
+            let added_bytes = long.size().memory_bytes.saturating_sub(std::mem::take(&mut charged_bytes));
+            site.budget.charge(added_bytes).map_err(|error| within(error.placed(&long.place)))?;
             all.push(take(&items.item, long, site).map_err(within)?);
         }
     }

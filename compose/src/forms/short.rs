@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 
 use super::Site;
+use crate::budget::MAP_BYTES;
 use crate::problem::{Place, Problem, Result};
 use crate::yaml::{Map, Mark, Node, Value};
 
@@ -62,6 +63,9 @@ pub fn dependencies(node: Node, site: &Site<'_>) -> Result<Node> {
             if item.value == Value::Null {
                 item.value = Value::Map(Map::new());
             }
+            if item.map().is_some_and(Map::is_empty) {
+                site.budget.charge(MAP_BYTES)?;
+            }
             let started = Value::Text("service_started".into());
             *item = with(item.clone(), &[("condition", started), ("required", Value::Flag(true))]);
         }
@@ -78,7 +82,7 @@ pub fn build(node: Node, site: &Site<'_>) -> Result<Node> {
     if let Some(Value::Plain(context) | Value::Text(context)) = at(&mut node, "context")
         && !is_remote(context)
     {
-        *context = site.path(context);
+        *context = site.path(context)?;
     }
     Ok(node)
 }
@@ -133,7 +137,10 @@ pub fn test(node: Node, _: &Site<'_>) -> Result<Node> {
 }
 
 /// `extra_hosts`: `NAME:ADDRESS`, `NAME=ADDRESS`, or a mapping with one address or several.
-pub fn hosts(node: Node, _: &Site<'_>) -> Result<Node> {
+pub fn hosts(node: Node, site: &Site<'_>) -> Result<Node> {
+    for (name, addresses) in node.map().into_iter().flatten() {
+        site.budget.charge(name.len() * addresses.list().len())?;
+    }
     let lines: Vec<Node> = match &node.value {
         Value::Map(map) => map
             .iter()
@@ -217,7 +224,9 @@ pub fn mount(node: Node, site: &Site<'_>) -> Result<Vec<Node>> {
     let mut node = node;
     if kind == "bind" {
         match at(&mut node, "source") {
-            Some(Value::Plain(source) | Value::Text(source)) if !is_of_windows(source) => *source = site.path(source),
+            Some(Value::Plain(source) | Value::Text(source)) if !is_of_windows(source) => {
+                *source = site.path(source)?
+            }
             Some(_) => {}
             None => return Err(Problem::at(&node.place, "source is missing: the path on this host")),
         }
@@ -237,8 +246,8 @@ pub fn is_of_windows(path: &str) -> bool {
     drive || ["\\\\", ".\\", "..\\", "~\\"].iter().any(|start| path.starts_with(start))
 }
 
-fn mounted(place: &Place, line: &str) -> Result<Vec<(String, Node)>> {
-    let mut parts: Vec<&str> = line.split(':').collect();
+fn mounted(place: &Place, line: &str) -> Result<Map> {
+    let mut parts: Vec<&str> = line.splitn(5, ':').collect();
     // The colon behind a drive letter separates no fields, as in `C:\data:/data`.
     if matches!(parts[..], [drive, _, target, ..] if drive.len() == 1 && target.starts_with('/')) {
         let drive_end = parts[0].len() + 1 + parts[1].len();
@@ -257,14 +266,15 @@ fn mounted(place: &Place, line: &str) -> Result<Vec<(String, Node)>> {
     }
     let is_path = |source: &str| source.starts_with(['.', '/', '~']) || is_of_windows(source);
     let is_bind = source.is_some_and(is_path);
-    let mut entries = vec![text(place, "type", if is_bind { "bind" } else { "volume" }), text(place, "target", target)];
+    let mut entries =
+        Map::from([text(place, "type", if is_bind { "bind" } else { "volume" }), text(place, "target", target)]);
     entries.extend(source.map(|source| text(place, "source", source)));
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
-            "ro" => entries.push(entry(place, "read_only", Value::Flag(true))),
+            "ro" => entries.extend([entry(place, "read_only", Value::Flag(true))]),
             "nocopy" => {
                 let nocopy = [entry(place, "nocopy", Value::Flag(true))];
-                entries.push(entry(place, "volume", Value::Map(nocopy.into())));
+                entries.extend([entry(place, "volume", Value::Map(nocopy.into()))]);
             }
             // `rw` is the default. The other options set SELinux labels, caching and mount propagation, which have no
             // meaning for a volume of the cluster.
@@ -345,7 +355,10 @@ mod tests {
     fn long(short: fn(Node, &Site<'_>) -> Result<Vec<Node>>, line: &str) -> Result<Vec<String>> {
         let place = Place { file: "f".into(), line: 1, column: 1 };
         let variables: Variables = [("HOME".to_owned(), "/home/u".to_owned())].into();
-        let all = short(Node::of_text(&place, line), &Site { folder: "/p", variables: &variables })?;
+        let all = short(
+            Node::of_text(&place, line),
+            &Site { folder: "/p", variables: &variables, budget: &Default::default() },
+        )?;
         let shown = |node: &Node| match &node.value {
             Value::Flag(flag) => flag.to_string(),
             Value::Count(count) => count.to_string(),

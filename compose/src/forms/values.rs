@@ -21,7 +21,7 @@ pub fn scalar(shape: &Shape, place: &Place, value: Value, site: &Site<'_>) -> Re
     };
     let trimmed = text.trim();
     let (taken, expected) = match shape {
-        Shape::Path => (Some(Value::Text(site.path(&text))), ""),
+        Shape::Path => (Some(Value::Text(site.path(&text)?)), ""),
         Shape::Word(words) => {
             let found = words.iter().find(|word| **word == trimmed);
             let expected = || Problem::at(place, format!("{text:?} is none of: {}", words.join(", ")));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Project;
 use super::order::{Waits, order};
+use crate::budget::{Budget, MAP_BYTES, VALUE_BYTES};
 use crate::files::{self, Files};
 use crate::problem::{Problem, Result};
 use crate::variables::{Variables, dotenv};
@@ -17,7 +18,13 @@ pub const DEFAULT_NETWORK: &str = "default";
 ///
 /// # Errors
 /// The first service that cannot run, or that refers to something undeclared.
-pub fn finish(disk: &dyn Files, mut project: Project, profiles: &[String], named: &[String]) -> Result<Project> {
+pub fn finish(
+    disk: &dyn Files,
+    mut project: Project,
+    profiles: &[String],
+    named: &[String],
+    budget: &Budget,
+) -> Result<Project> {
     let place = project.root.place.clone();
     let mut services = std::mem::take(
         project.root.map_mut().entry("services".into()).or_insert_with(|| Node::new(&place, Value::Null)).map_mut(),
@@ -25,8 +32,10 @@ pub fn finish(disk: &dyn Files, mut project: Project, profiles: &[String], named
     project.left_out = choose(&mut services, profiles, named);
     for (name, service) in &mut services {
         let within = |error: Problem| error.within(name).within("services");
-        variables(disk, service, &project.variables).map_err(within)?;
-        labels(disk, service).map_err(within)?;
+        variables(disk, service, &project.variables, budget).map_err(within)?;
+        labels(disk, service, budget).map_err(within)?;
+        let implied_maps = 1 + service.items("links").len() + service.items("volumes_from").len();
+        budget.charge(implied_maps * MAP_BYTES).map_err(within)?;
         imply(service);
         check(&project.root, name, service).map_err(within)?;
     }
@@ -43,6 +52,7 @@ pub fn finish(disk: &dyn Files, mut project: Project, profiles: &[String], named
     for kind in ["networks", "volumes", "secrets", "configs"] {
         for (key, node) in root.get_mut(kind).map(Node::map_mut).into_iter().flatten() {
             let name = if node.is_set("external") { key.clone() } else { format!("{}_{key}", project.name) };
+            budget.charge(MAP_BYTES + name.len())?;
             let place = node.place.clone();
             node.map_mut().entry("name".into()).or_insert_with(|| Node::of_text(&place, name));
         }
@@ -70,7 +80,7 @@ fn choose(services: &mut Map, profiles: &[String], named: &[String]) -> BTreeMap
 
 /// Adds the variables of `env_file` to `environment`, whose own entries take precedence. One without a value, which is
 /// not set here either, is removed from the service whatever the files say.
-fn variables(disk: &dyn Files, service: &mut Node, known: &Variables) -> Result<()> {
+fn variables(disk: &dyn Files, service: &mut Node, known: &Variables, budget: &Budget) -> Result<()> {
     let Some(files) = service.map_mut().remove("env_file") else { return Ok(()) };
     let own: Variables = texts(service, "environment");
     let mut all = Map::new();
@@ -86,9 +96,10 @@ fn variables(disk: &dyn Files, service: &mut Node, known: &Variables) -> Result<
         let text = files::text(disk, path).map_err(|error| wrong(error.to_string()))?;
         let lookup = |name: &str| known.get(name).or_else(|| own.get(name)).cloned();
         let read = match file.text_of("format") {
-            Some("raw") => dotenv::parse_raw(&text),
-            _ => dotenv::parse(path, &text, &lookup)?,
+            Some("raw") => dotenv::parse_raw(&text, budget)?,
+            _ => dotenv::parse_within(path, &text, &lookup, budget)?,
         };
+        budget.charge(read.len() * VALUE_BYTES)?;
         all.extend(read.into_iter().map(|(name, value)| (name, Node::of_text(&file.place, value))));
     }
     add(service, "environment", all);
@@ -96,14 +107,15 @@ fn variables(disk: &dyn Files, service: &mut Node, known: &Variables) -> Result<
 }
 
 /// Adds the labels of `label_file` to `labels`, whose own entries take precedence.
-fn labels(disk: &dyn Files, service: &mut Node) -> Result<()> {
+fn labels(disk: &dyn Files, service: &mut Node, budget: &Budget) -> Result<()> {
     let Some(files) = service.map_mut().remove("label_file") else { return Ok(()) };
     let mut all = Map::new();
     for file in files.list() {
         let Some(path) = file.text() else { continue };
         let text = files::text(disk, path)
             .map_err(|error| Problem::at(&file.place, error.to_string()).within("label_file"))?;
-        let read = dotenv::parse(path, &text, &|_| None)?;
+        let read = dotenv::parse_within(path, &text, &|_| None, budget)?;
+        budget.charge(read.len() * VALUE_BYTES)?;
         all.extend(read.into_iter().map(|(name, value)| (name, Node::of_text(&file.place, value))));
     }
     add(service, "labels", all);

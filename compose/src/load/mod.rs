@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use sources::{Sources, Wishes, find};
 
+use crate::budget::{Budget, VALUE_BYTES};
 use crate::files::{self as disk, Files};
 use crate::forms::merge::{merge, settle};
 use crate::forms::project::FILE;
@@ -22,6 +23,8 @@ use crate::yaml::{self, Map, Node, Value};
 
 /// The variable that files may use for the project's name.
 pub const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+/// Longest chain of `extends` or `include`. Both are resolved recursively.
+const CHAIN_MAX: usize = 32;
 
 /// A resolved project: every value has its long form and its type.
 #[derive(Debug, Clone)]
@@ -80,7 +83,8 @@ impl Project {
 /// The first mistake in the files.
 pub fn load(disk: &dyn Files, sources: Sources) -> Result<Project> {
     let Sources { files, folder, name, profiles, services, mut variables } = sources;
-    let parsed = files.iter().map(|path| parse(disk, path, &folder)).collect::<Result<Vec<_>>>()?;
+    let budget = &Budget::default();
+    let parsed = files.iter().map(|path| parse(disk, path, &folder, budget)).collect::<Result<Vec<_>>>()?;
     if parsed.iter().all(|(_, documents)| documents.is_empty()) {
         return Err(Problem::new(format!("{} says nothing", files.join(", "))).hint("services: is where it begins"));
     }
@@ -89,14 +93,14 @@ pub fn load(disk: &dyn Files, sources: Sources) -> Result<Project> {
         None => named(&parsed, &folder, &variables)?,
     };
     variables.insert(NAME_VARIABLE.to_owned(), name.clone());
-    let mut loader = Loader { disk, shown_from: folder.clone(), unset: BTreeMap::new() };
-    let site = Site { folder: &folder, variables: &variables };
+    let mut loader = Loader { disk, shown_from: folder.clone(), unset: BTreeMap::new(), bases: BTreeMap::new() };
+    let site = Site { folder: &folder, variables: &variables, budget };
     let mut root = loader.model(parsed, &site, &[])?;
     settle(&mut root);
     let words = |name: &str| format!("the variable {name} is not set, and counts as empty");
     let unset = loader.unset.iter().map(|(name, place)| Remark::at(Level::Warning, place, "", words(name)));
     let project = Project { remarks: unset.collect(), name, folder, root, left_out: BTreeMap::new(), variables };
-    finish::finish(disk, project, &profiles, &services)
+    finish::finish(disk, project, &profiles, &services, budget)
 }
 
 /// The project's name: the key `name` of the last file that has one, else the folder's name. Letters that names do not have
@@ -107,16 +111,17 @@ fn named(parsed: &[(String, Vec<Node>)], folder: &str, variables: &Variables) ->
         return Ok(sources::plain_name(disk::last(folder)));
     };
     let mut node = node.clone();
-    variables::replace(&mut node, variables, &mut BTreeMap::new())?;
+    variables::replace(&mut node, variables, &mut BTreeMap::new(), &Budget::default())?;
     let name = node.text().filter(|name| name.contains(|letter: char| letter.is_ascii_alphanumeric()));
     Ok(sources::plain_name(name.unwrap_or_else(|| disk::last(folder))))
 }
 
 /// The documents of a file, with its path.
-fn parse(disk: &dyn Files, path: &str, shown_from: &str) -> Result<(String, Vec<Node>)> {
+fn parse(disk: &dyn Files, path: &str, shown_from: &str, budget: &Budget) -> Result<(String, Vec<Node>)> {
     let text = disk::text(disk, path)?;
+    budget.charge(text.len())?;
     let shown = path.strip_prefix(shown_from).and_then(|rest| rest.strip_prefix('/')).unwrap_or(path);
-    Ok((path.to_owned(), yaml::parse(shown, &text)?))
+    Ok((path.to_owned(), yaml::parse(shown, &text, budget)?))
 }
 
 struct Loader<'a> {
@@ -124,6 +129,8 @@ struct Loader<'a> {
     /// Errors show paths relative to this folder.
     shown_from: String,
     unset: BTreeMap<String, Place>,
+    /// The documents of extended files by path, so that a shared file is charged once. Valid for one set of variables.
+    bases: BTreeMap<String, Vec<Node>>,
 }
 
 impl Loader<'_> {
@@ -148,12 +155,12 @@ impl Loader<'_> {
             }
         }
         let mut whole = whole.ok_or_else(|| Problem::new("the included file says nothing"))?;
-        services_of(&mut whole).values_mut().for_each(|service| build_here(service, site));
+        services_of(&mut whole).values_mut().try_for_each(|service| build_here(service, site))?;
         Ok(whole)
     }
 
     fn long(&mut self, mut document: Node, site: &Site<'_>) -> Result<Node> {
-        variables::replace(&mut document, site.variables, &mut self.unset)?;
+        variables::replace(&mut document, site.variables, &mut self.unset, site.budget)?;
         let mut document = take(&Shape::Keys(FILE), document, site)?;
         document.map_mut().remove("version");
         Ok(document)
@@ -180,16 +187,19 @@ impl Loader<'_> {
             let circle: Vec<&str> = above.iter().chain([&this]).map(|(_, name)| name.as_str()).collect();
             return Err(wrong(format!("services extend each other in a circle: {}", circle.join(" -> "))));
         }
+        if above.len() >= CHAIN_MAX {
+            return Err(wrong(format!("nested too deeply; the limit is {CHAIN_MAX} levels")));
+        }
         above.push(this);
         let base = extends.text_of("service").ok_or_else(|| wrong("service is missing".into()))?;
         let found = match extends.text_of("file") {
             Some(file) if is_remote(file) || file.starts_with("remote:") => {
                 return Err(wrong(format!("{file} is not on this host: copy it, and name the copy")));
             }
-            Some(file) => self.extended(&site.path(file), base, site, above)?,
+            Some(file) => self.extended(&site.path(file)?, base, site, above)?,
             None => {
                 self.extend(services, base, earlier, path, site, above)?;
-                services.get(base).or_else(|| earlier?.get(base)).cloned()
+                copy(services.get(base).or_else(|| earlier?.get(base)), site.budget)?
             }
         };
         let found = found.ok_or_else(|| wrong(format!("there is no service {base} there")))?;
@@ -211,14 +221,21 @@ impl Loader<'_> {
         above: &mut Vec<(String, String)>,
     ) -> Result<Option<Node>> {
         let site = Site { folder: disk::folder(path), ..*site };
-        let (_, documents) = parse(self.disk, path, &self.shown_from)?;
+        let mut layers = match self.bases.remove(path) {
+            Some(layers) => layers,
+            None => {
+                let (_, documents) = parse(self.disk, path, &self.shown_from, site.budget)?;
+                documents.into_iter().map(|document| self.long(document, &site)).collect::<Result<_>>()?
+            }
+        };
         let mut found = None;
-        for document in documents {
-            let mut layer = self.long(document, &site)?;
-            let services = services_of(&mut layer);
+        for layer in &mut layers {
+            site.budget.charge(VALUE_BYTES)?;
+            let services = services_of(layer);
             self.extend(services, name, None, path, &site, above)?;
-            found = services.remove(name).or(found);
+            found = copy(services.get(name), site.budget)?.or(found);
         }
+        self.bases.insert(path.to_owned(), layers);
         Ok(found)
     }
 
@@ -227,7 +244,8 @@ impl Loader<'_> {
         let Some(includes) = layer.map_mut().remove("include") else { return Ok(layer) };
         for include in includes.list() {
             let wrong = |words: String| Problem::at(&include.place, words).within("include");
-            let paths: Vec<String> = include.texts_of("path").iter().map(|path| site.path(path)).collect();
+            let paths: Vec<String> =
+                include.texts_of("path").iter().map(|path| site.path(path)).collect::<Result<_>>()?;
             let Some(first) = paths.first() else { return Err(wrong("path is missing".into())) };
             if let Some(remote) = include.texts_of("path").into_iter().find(|path| is_remote(path)) {
                 return Err(wrong(format!("{remote} is not on this host: copy it, and name the copy")));
@@ -236,12 +254,19 @@ impl Loader<'_> {
                 let words = format!("files include each other in a circle: {} -> {again}", above.join(" -> "));
                 return Err(wrong(words).hint("take this include out: the file is part of the project already"));
             }
-            let folder = include.text_of("project_directory").map(|folder| site.path(folder));
+            if above.len() > CHAIN_MAX {
+                return Err(wrong(format!("nested too deeply; the limit is {CHAIN_MAX} levels")));
+            }
+            let folder = include.text_of("project_directory").map(|folder| site.path(folder)).transpose()?;
             let folder = folder.unwrap_or_else(|| disk::folder(first).to_owned());
             let variables = self.variables(include, &folder, site)?;
-            let parsed =
-                paths.iter().map(|path| parse(self.disk, path, &self.shown_from)).collect::<Result<Vec<_>>>()?;
-            let mut included = self.model(parsed, &Site { folder: &folder, variables: &variables }, above)?;
+            let parsed = paths
+                .iter()
+                .map(|path| parse(self.disk, path, &self.shown_from, site.budget))
+                .collect::<Result<Vec<_>>>()?;
+            let bases = std::mem::take(&mut self.bases);
+            let mut included = self.model(parsed, &Site { folder: &folder, variables: &variables, ..*site }, above)?;
+            self.bases = bases;
             settle(&mut included);
             included.map_mut().remove("name");
             layer = merge(&Shape::Keys(FILE), included, layer);
@@ -252,21 +277,29 @@ impl Loader<'_> {
     /// The variables for included files: the known ones, and those of the included project's own files of variables.
     fn variables(&self, include: &Node, folder: &str, site: &Site<'_>) -> Result<Variables> {
         let named = include.texts_of("env_file");
-        let mut paths: Vec<String> = named.iter().map(|path| site.path(path)).collect();
+        let mut paths: Vec<String> = named.iter().map(|path| site.path(path)).collect::<Result<_>>()?;
         let usual = disk::join(folder, ".env");
         if named.is_empty() && self.disk.find(&usual) == Some(disk::Found::File) {
             paths.push(usual);
         }
+        site.budget.charge(site.variables.iter().map(|(name, value)| VALUE_BYTES + name.len() + value.len()).sum())?;
         let mut all = site.variables.clone();
         for path in paths.iter().filter(|path| *path != "/dev/null") {
             let lookup = |name: &str| site.variables.get(name).cloned();
-            let own = dotenv::parse(path, &disk::text(self.disk, path)?, &lookup)?;
+            let own = dotenv::parse_within(path, &disk::text(self.disk, path)?, &lookup, site.budget)?;
             for (name, value) in own {
                 all.entry(name).or_insert(value);
             }
         }
         Ok(all)
     }
+}
+
+/// Copies an extended service, if the budget allows it.
+fn copy(service: Option<&Node>, budget: &Budget) -> Result<Option<Node>> {
+    let Some(service) = service else { return Ok(None) };
+    budget.copy(service.size()).map_err(|error| error.placed(&service.place))?;
+    Ok(Some(service.clone()))
 }
 
 /// The services of a file.
@@ -276,8 +309,9 @@ fn services_of(layer: &mut Node) -> &mut Map {
 }
 
 /// Writes out the defaults of a build: the project's folder as context, and its `Dockerfile`.
-fn build_here(service: &mut Node, site: &Site<'_>) {
-    let Some(build) = service.get("build") else { return };
+fn build_here(service: &mut Node, site: &Site<'_>) -> Result<()> {
+    let Some(build) = service.get("build") else { return Ok(()) };
+    site.budget.charge(site.folder.len())?;
     let place = build.place.clone();
     let has_file = build.get("dockerfile").or(build.get("dockerfile_inline")).is_some();
     let usual = |text: &str| Node::of_text(&place, text);
@@ -286,4 +320,5 @@ fn build_here(service: &mut Node, site: &Site<'_>) {
     if !has_file {
         build.insert("dockerfile".into(), usual("Dockerfile"));
     }
+    Ok(())
 }

@@ -353,7 +353,7 @@ impl ServiceContext<'_> {
             _ => 0,
         };
         let mut joined: Vec<(&String, &Node)> = self.service.entries("networks").collect();
-        joined.sort_by_key(|(_, node)| (-number(node, "gw_priority"), -number(node, "priority")));
+        joined.sort_by_key(|(_, node)| std::cmp::Reverse((number(node, "gw_priority"), number(node, "priority"))));
         let each = |(key, node): (&String, &Node)| {
             let named = self.project.root.get("networks").and_then(|networks| networks.get(key));
             let addresses = ["ipv4_address", "ipv6_address"].iter().filter_map(|key| node.text_of(key));

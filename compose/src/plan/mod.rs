@@ -4,6 +4,7 @@
 
 mod binds;
 mod builds;
+mod cost;
 mod hosts;
 mod machine;
 mod mounts;
@@ -21,6 +22,7 @@ pub use machine::{Attachment, Health, Machine, OWN_LABELS, Publish};
 pub(crate) use machine::{MachineField, PLAIN};
 pub use wanted::Wanted;
 
+use crate::budget::{Budget, VALUE_BYTES};
 use crate::files::Files;
 use crate::forms::Shape;
 use crate::forms::project::FILE;
@@ -249,7 +251,7 @@ impl Plan {
 /// part of a machine.
 ///
 /// # Errors
-/// When two objects would have the same name in the cluster.
+/// When two objects would have the same name in the cluster, or the plan exceeds its memory limit.
 pub fn plan(disk: &dyn Files, project: &Project) -> Result<Plan> {
     plan_of(disk, project, &[])
 }
@@ -263,6 +265,15 @@ pub fn plan_of(disk: &dyn Files, whole: &Project, services: &[String]) -> Result
     let mut remarks = whole.remarks.clone();
     let (aliases, awaited) = (names::aliases(whole, &mut remarks), awaited(whole));
     let project = &whole.only(services)?;
+    let budget = &Budget::default();
+    let disk = &cost::MeteredFiles { disk, budget };
+    for (key, service) in project.services() {
+        let charged = machine::ServiceContext { disk, project, key, service }.charge(budget);
+        charged.map_err(|error| error.placed(&service.place))?;
+    }
+    for (key, network) in project.root.entries("networks") {
+        budget.charge(network.size().values * (VALUE_BYTES + key.len()))?;
+    }
     remarks::unsupported(&Shape::Keys(FILE), &project.root, "", &mut remarks);
     let mut planned = mounts::StoragePlan::default();
     let (mut services, mut builds, mut waits) = (BTreeMap::new(), vec![], Waits::new());
@@ -270,6 +281,7 @@ pub fn plan_of(disk: &dyn Files, whole: &Project, services: &[String]) -> Result
         let at = machine::ServiceContext { disk, project, key, service };
         let mut machine = at.machine(aliases.get(key).cloned().unwrap_or_default(), &mut remarks);
         at.mounts(&mut machine, &mut planned, &mut remarks);
+        budget.check().map_err(|error| error.placed(&service.place))?;
         if machine.restart == "always" && awaited.contains(key) {
             machine.restart = "on-failure".to_owned();
         }

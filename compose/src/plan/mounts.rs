@@ -146,7 +146,8 @@ impl ServiceContext<'_> {
         }
         let wanted = self.wanted(mount, &volume, remarks);
         if let Some(other) = planned.add(Volume { wanted, ..volume }) {
-            let what = format!("{other} would be one volume with something else in the cluster: rename the folder");
+            let what =
+                format!("{other:.255} would be one volume with something else in the cluster: rename the folder");
             remarks.push(Remark::at(Level::Refused, &mount.place, self.path("volumes"), what));
         }
     }

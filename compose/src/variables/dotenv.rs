@@ -3,14 +3,21 @@
 use std::collections::BTreeSet;
 
 use super::{Lookup, Variables, fill};
+use crate::budget::{Budget, VALUE_BYTES};
 use crate::problem::{Place, Problem, Result};
 
 /// Reads a file of variables. Values may refer to other variables: `lookup` is asked first, then earlier lines of the
 /// file. A name without a value takes the value that `lookup` gives.
 ///
 /// # Errors
-/// The first line that defines no variable.
+/// The first line that defines no variable or exceeds a size limit.
 pub fn parse(file: &str, text: &str, lookup: Lookup<'_>) -> Result<Variables> {
+    parse_within(file, text, lookup, &Budget::default())
+}
+
+/// Like [`parse`], with a budget that several files share.
+pub(crate) fn parse_within(file: &str, text: &str, lookup: Lookup<'_>, budget: &Budget) -> Result<Variables> {
+    budget.charge(text.len())?;
     let mut found = Variables::new();
     let mut rest = text;
     loop {
@@ -25,28 +32,27 @@ pub fn parse(file: &str, text: &str, lookup: Lookup<'_>) -> Result<Variables> {
         let before = &text[..text.len() - rest.len()];
         // Lines are counted only when there is an error: counting them for each variable would take minutes for long
         // files.
-        let wrong = |words: String| {
-            let line = before.matches('\n').count() + 1;
-            Problem::at(&Place { file: file.into(), line, column: 1 }, words)
+        let place = || Place { file: file.into(), line: before.matches('\n').count() + 1, column: 1 };
+        let (name, value) = named(rest).map_err(|message| Problem::at(&place(), message))?;
+        let known = |name: &str| budget.substitute(|| lookup(name).or_else(|| found.get(name).cloned()));
+        let parsed = match value {
+            Some(value) => read(value, &known).map(|(value, after)| (Some(value), after)),
+            None => Ok((budget.substitute(|| lookup(name)), line(rest).1)),
         };
-        let (name, value) = named(rest).map_err(wrong)?;
-        let Some(value) = value else {
-            found.extend(lookup(name).map(|value| (name.to_owned(), value)));
-            rest = line(rest).1;
-            continue;
-        };
-        let known = |name: &str| lookup(name).or_else(|| found.get(name).cloned());
-        let (value, after) = read(value, &known)
-            .map_err(|words| wrong(format!("{name}: {words}")).hint("a value in single quotes is taken as it is"))?;
-        found.insert(name.to_owned(), value);
+        budget.charge(VALUE_BYTES).map_err(|error| error.placed(&place()))?;
+        let (value, after) = parsed.map_err(|message| {
+            Problem::at(&place(), format!("{name}: {message}")).hint("a value in single quotes is taken as it is")
+        })?;
+        found.extend(value.map(|value| (name.to_owned(), value)));
         rest = after;
     }
 }
 
 /// Reads a file of plain `NAME=value` lines. Quotes, dollar signs and backslashes have no meaning.
-pub fn parse_raw(text: &str) -> Variables {
-    let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-    lines.filter_map(|line| line.split_once('=')).map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+pub(crate) fn parse_raw(text: &str, budget: &Budget) -> Result<Variables> {
+    let pairs = text.lines().filter(|line| !line.trim_start().starts_with('#')).filter_map(|line| line.split_once('='));
+    budget.charge(text.len() + pairs.clone().count() * VALUE_BYTES)?;
+    Ok(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }
 
 /// Splits a text into its first line and the rest.
@@ -116,7 +122,9 @@ fn read<'a>(text: &'a str, known: Lookup<'_>) -> std::result::Result<(String, &'
 /// Whether a text begins with a single quote that a backslash before it makes a part of the value: `'Let\'s go'`. Where
 /// nothing follows in the line, the quote closes the value: `'C:\data\'`.
 fn is_part(text: &str) -> bool {
-    text.strip_prefix('\'').is_some_and(|rest| !is_over(line(rest).0))
+    let next =
+        text.strip_prefix('\'').and_then(|rest| rest.chars().find(|next| *next == '\n' || !next.is_whitespace()));
+    !matches!(next, None | Some('\n' | '#'))
 }
 
 /// Whether the rest of a line has nothing but a comment.
@@ -189,7 +197,7 @@ mod tests {
 
     #[test]
     fn raw_files_keep_every_sign() {
-        let found = parse_raw("#x\nA=\"$B\" # c\n");
+        let found = parse_raw("#x\nA=\"$B\" # c\n", &Budget::default()).unwrap();
         assert_eq!(found.get("A").map(String::as_str), Some("\"$B\" # c"));
     }
 

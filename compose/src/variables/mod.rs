@@ -4,6 +4,7 @@ pub mod dotenv;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::budget::Budget;
 use crate::problem::{Place, Problem, Result};
 use crate::yaml::{Node, Value};
 
@@ -14,6 +15,8 @@ pub type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Deepest nesting of variables in defaults of variables.
 const DEPTH_MAX: usize = 16;
+/// Most unset variables that get a warning.
+const UNSET_MAX: usize = 1_000;
 const HINT: &str = "set variables in the environment or in the file .env; for a dollar sign, write $$";
 
 /// Replaces the variables in all values below a node. Variables without a value are added to `unset`, each with its
@@ -21,22 +24,28 @@ const HINT: &str = "set variables in the environment or in the file .env; for a 
 ///
 /// # Errors
 /// The first value with malformed variables, or with a required variable that is not set.
-pub fn replace(node: &mut Node, variables: &Variables, unset: &mut BTreeMap<String, Place>) -> Result<()> {
+pub fn replace(
+    node: &mut Node,
+    variables: &Variables,
+    unset: &mut BTreeMap<String, Place>,
+    budget: &Budget,
+) -> Result<()> {
     match &mut node.value {
         Value::Plain(text) | Value::Text(text) if text.contains('$') => {
             let mut missing = BTreeSet::new();
-            *text = fill(text, &|name| variables.get(name).cloned(), &mut missing)
-                .map_err(|words| Problem::at(&node.place, words).hint(HINT))?;
-            for name in missing {
+            let filled = fill(text, &|name| budget.substitute(|| variables.get(name).cloned()), &mut missing);
+            budget.check().map_err(|error| error.placed(&node.place))?;
+            *text = filled.map_err(|message| Problem::at(&node.place, message).hint(HINT))?;
+            for name in missing.into_iter().take(UNSET_MAX.saturating_sub(unset.len())) {
                 let first = unset.entry(name).or_insert_with(|| node.place.clone());
                 *first = first.clone().min(node.place.clone());
             }
             Ok(())
         }
-        Value::List(items) => items.iter_mut().try_for_each(|item| replace(item, variables, unset)),
-        Value::Map(map) => {
-            map.iter_mut().try_for_each(|(key, item)| replace(item, variables, unset).map_err(|it| it.within(key)))
-        }
+        Value::List(items) => items.iter_mut().try_for_each(|item| replace(item, variables, unset, budget)),
+        Value::Map(map) => map
+            .iter_mut()
+            .try_for_each(|(key, item)| replace(item, variables, unset, budget).map_err(|it| it.within(key))),
         _ => Ok(()),
     }
 }
@@ -88,7 +97,9 @@ fn shortened(text: &str) -> String {
 
 fn value(name: &str, lookup: Lookup<'_>, unset: &mut BTreeSet<String>) -> String {
     lookup(name).unwrap_or_else(|| {
-        unset.insert(name.to_owned());
+        if unset.len() < UNSET_MAX {
+            unset.insert(name.to_owned());
+        }
         String::new()
     })
 }
@@ -201,9 +212,10 @@ mod tests {
 
     #[test]
     fn unset_variables_are_told_where_they_stand_first() {
-        let mut root = crate::yaml::parse("f", "a:\n  - $X\n  - ${Y:-1}\nb: $X$Z\n").unwrap().remove(0);
+        let mut root =
+            crate::yaml::parse("f", "a:\n  - $X\n  - ${Y:-1}\nb: $X$Z\n", &Budget::default()).unwrap().remove(0);
         let mut unset = BTreeMap::new();
-        replace(&mut root, &Variables::new(), &mut unset).unwrap();
+        replace(&mut root, &Variables::new(), &mut unset, &Budget::default()).unwrap();
         let told: Vec<String> = unset.iter().map(|(name, place)| format!("{name} {place}")).collect();
         assert_eq!(told, ["X f:2:5", "Z f:4:1"]);
         assert_eq!((root.items("a")[1].text(), root.text_of("b")), (Some("1"), Some("")));

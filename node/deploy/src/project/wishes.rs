@@ -1,11 +1,13 @@
 //! The wishes of a project: what a request says of it, in the form that the ledger keeps as a version. Pure.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::fmt::{self, Write};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use fabric::codes;
-use fabric::human::{self, count};
+use fabric::human::count;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smartnode_api::backend::Result;
@@ -13,11 +15,15 @@ use smartnode_api::failure::Failure;
 use smartnode_api::types::{ProjectFile, ProjectSource};
 use smartnode_compose::files::join;
 use smartnode_compose::parcel::{Content, Parcel};
-use smartnode_compose::plan::{Plan, plan};
-use smartnode_compose::{Problem, Project};
+use smartnode_compose::plan::Plan;
+use smartnode_compose::{Node, Problem, Project, TEXT_BYTES_MAX, within_limit};
 
-/// Most bytes of the text of a project, without its files.
-const TEXT_BYTES_MAX: usize = 2 << 20;
+/// Longest path in a request.
+const PATH_BYTES_MAX: usize = 4_096;
+/// Most components of such a path.
+const PATH_DEPTH_MAX: usize = 64;
+/// Most unsupported settings that an error message lists.
+const LISTED_MAX: usize = 100;
 /// The directory of a project whose request names none.
 const DIRECTORY: &str = "/project";
 /// What stands in place of the value of a secret.
@@ -44,7 +50,8 @@ pub struct Loaded {
 
 /// Converts a mistake in the files.
 pub fn wrong(problem: Problem) -> Failure {
-    let failure = Failure::new(codes::INVALID, problem.to_string());
+    let code = if problem.is_too_large { "too-large" } else { codes::INVALID };
+    let failure = Failure::new(code, problem.to_string());
     problem.hint.into_iter().fold(failure, Failure::hint)
 }
 
@@ -58,11 +65,12 @@ pub fn located(keys: &[&str], item: &str, mut failure: Failure) -> Failure {
 
 /// Refuses a plan with parts that are not possible.
 pub fn possible(plan: &Plan) -> Result<()> {
-    let refused: Vec<String> = plan.refused().map(ToString::to_string).collect();
+    let refused: Vec<String> = plan.refused().take(LISTED_MAX).map(ToString::to_string).collect();
     if refused.is_empty() {
         return Ok(());
     }
-    let words = format!("{} of the file cannot be done: {}", count(refused.len(), "thing"), refused.join("; "));
+    let words =
+        format!("{} of the file cannot be done: {}", count(plan.refused().count(), "thing"), refused.join("; "));
     Err(Failure::new(codes::INVALID, words))
 }
 
@@ -71,17 +79,50 @@ pub fn directory(source: &ProjectSource) -> String {
     join(DIRECTORY, &source.directory)
 }
 
+/// Counts formatted bytes without storing them.
+struct ByteCount(usize);
+
+impl Write for ByteCount {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.0 += text.len();
+        Ok(())
+    }
+}
+
+/// The compose file as text. JSON is measured first, because indentation can multiply its size.
+fn compose_text(compose: &Value) -> Result<Cow<'_, str>> {
+    if let Value::String(text) = compose {
+        return Ok(text.into());
+    }
+    within_limit("the resolved project has", indented_bytes(compose), TEXT_BYTES_MAX).map_err(wrong)?;
+    Ok(format!("{compose:#}").into())
+}
+
+fn indented_bytes(value: &Value) -> usize {
+    let mut count = ByteCount(0);
+    write!(count, "{value:#}").expect("counting cannot fail");
+    count.0
+}
+
+/// Limits paths before they are made absolute, which copies the project directory for each.
+fn check_paths(source: &ProjectSource) -> Result<()> {
+    let mut total_bytes = 0;
+    for path in source.files.keys().chain(source.folders.keys()).chain([&source.directory]) {
+        let (bytes, depth) = (path.len(), path.split('/').count());
+        if bytes > PATH_BYTES_MAX || depth > PATH_DEPTH_MAX {
+            let limits = format!("the limits are {PATH_BYTES_MAX} and {PATH_DEPTH_MAX}");
+            let message = format!("a path has {bytes} bytes and {depth} components; {limits}");
+            return Err(Failure::new("too-large", message).hint("use shorter paths"));
+        }
+        total_bytes += source.directory.len() + bytes;
+    }
+    within_limit("the paths of the project's files have", total_bytes, TEXT_BYTES_MAX).map_err(wrong)
+}
+
 /// Reads the project `name` from its source.
 pub fn load(source: &ProjectSource, name: &str) -> Result<Loaded> {
-    let text = match &source.compose {
-        Value::String(text) => text.clone(),
-        resolved => serde_json::to_string_pretty(resolved).unwrap_or_default(),
-    };
-    if text.len() > TEXT_BYTES_MAX {
-        let (has, most) = (human::bytes(text.len() as u64), human::bytes(TEXT_BYTES_MAX as u64));
-        let failure = Failure::new("too-large", format!("the project has {has}, and may have {most}"));
-        return Err(failure.hint("put large contents into folders that services mount, or divide the project"));
-    }
+    let text = compose_text(&source.compose)?;
+    check_paths(source)?;
     let (directory, mut parcel) = (directory(source), Parcel::default());
     parcel.folders.extend(source.folders.keys().map(|path| join(&directory, path)));
     for (path, ProjectFile { content, base64, executable }) in &source.files {
@@ -98,22 +139,34 @@ impl Loaded {
     pub fn lasting(&self) -> Result<ProjectSource> {
         let mut kept = Parcel::of(&self.parcel, &self.project).map_err(wrong)?;
         let mut project = Project { variables: self.project.planned_variables(), ..self.project.clone() };
-        let services = |kept: &Parcel, project: &Project| plan(kept, project).map(|plan| plan.services).ok();
-        let (planned, (files, variables)) = (services(&kept, &project), project.sources_of("secrets"));
-        for path in files {
-            let withheld = Content { bytes: WITHHELD.into(), is_program: false };
-            let Some(value) = kept.files.get_mut(&path).map(|file| std::mem::replace(file, withheld)) else { continue };
-            if services(&kept, &project) != planned {
-                kept.files.insert(path, value);
+        let file_bytes: usize = kept.files.values().map(|file| file.bytes.len()).sum();
+        let (files, mut variables) = project.sources_of("secrets");
+        let public = if files.is_empty() { Parcel::default() } else { self.public_files()? };
+        for (path, file) in &mut kept.files {
+            if files.contains(path) && !public.files.contains_key(path) {
+                *file = Content { bytes: WITHHELD.into(), is_program: false };
             }
         }
-        for name in variables {
-            let Some(value) = project.variables.insert(name.clone(), WITHHELD.into()) else { continue };
-            if services(&kept, &project) != planned {
-                project.variables.insert(name, value);
-            }
+        let configs = project.services().flat_map(|(_, service)| service.items("configs"));
+        let declared = configs.filter_map(|config| project.root.get("configs")?.get(config.text_of("source")?));
+        for name in declared.filter(|config| config.get("content").is_none()).filter_map(|it| it.text_of("environment"))
+        {
+            variables.remove(name);
         }
-        Ok(source_of(&project, kept))
+        project.variables.extend(variables.into_iter().map(|name| (name, WITHHELD.to_owned())));
+        let source = source_of(&project, kept);
+        let total_bytes = indented_bytes(&source.compose) + file_bytes;
+        within_limit("the resolved project and its mounted files have", total_bytes, TEXT_BYTES_MAX).map_err(wrong)?;
+        Ok(source)
+    }
+
+    /// The files that machines get as configs or bind mounts.
+    fn public_files(&self) -> Result<Parcel> {
+        let mut project = self.project.clone();
+        for (_, service) in project.root.map_mut().get_mut("services").into_iter().flat_map(Node::map_mut) {
+            service.map_mut().remove("secrets");
+        }
+        Parcel::of(&self.parcel, &project).map_err(wrong)
     }
 }
 
@@ -135,6 +188,7 @@ pub fn source_of(project: &Project, parcel: Parcel) -> ProjectSource {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use smartnode_compose::plan::plan;
 
     use super::*;
 
@@ -174,6 +228,36 @@ secrets: { db: { file: db.key }, api: { environment: API }, shown: { file: shown
         let text = serde_json::to_string(&lasting).unwrap();
         assert!(!text.contains("hunter") && text.contains("public"), "{text}");
         assert!(!text.contains("unused") && !text.contains("index.html"), "{text}");
+    }
+
+    #[test]
+    fn a_secret_variable_is_stored_only_if_a_mounted_config_uses_it() {
+        for (mounted, stored) in [("[]", WITHHELD), ("[c]", "hunter3")] {
+            let declared = "secrets: {s: {environment: API}}\nconfigs: {c: {environment: API}}";
+            let compose = format!("services: {{web: {{image: a, secrets: [s], configs: {mounted}}}}}\n{declared}");
+            let loaded = load(&ProjectSource { compose: compose.into(), ..source() }, "shop").unwrap();
+            assert_eq!(loaded.lasting().unwrap().variables["API"], stored);
+        }
+    }
+
+    #[test]
+    fn paths_indentation_and_mounted_files_count_towards_the_limits() {
+        let files = |count: usize, bytes: usize| {
+            Value::from_iter((0..count).map(|n| (format!("f{n}"), json!({ "content": "x".repeat(bytes) }))))
+        };
+        let service = |n| (format!("s{n}"), json!({ "image": "a", "volumes": [format!("./f{n}:/f")] }));
+        let services = Value::from_iter((0..15).map(service));
+        let nested = (0..100).fold(json!(vec![0; 11_000]), |inner, _| Value::Array(vec![inner]));
+        for (source, expected) in [
+            (json!({ "compose": nested }), "the resolved project has"),
+            (json!({ "compose": "", "directory": "a/".repeat(64) }), "65 components"),
+            (json!({ "compose": "", "directory": "a".repeat(4_000), "files": files(600, 0) }), "the paths"),
+            (json!({ "compose": { "services": services }, "files": files(15, 150_000) }), "its mounted files"),
+        ] {
+            let failure =
+                load(&serde_json::from_value(source).unwrap(), "shop").and_then(|it| it.lasting()).unwrap_err();
+            assert!(failure.refusal.code == "too-large" && failure.refusal.message.contains(expected), "{failure:?}");
+        }
     }
 
     #[test]

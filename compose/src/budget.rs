@@ -1,0 +1,80 @@
+//! Limits the memory that a project takes while it is resolved and planned.
+//!
+//! Variables, aliases, `extends`, `include` and short forms all multiply their input. Each charges a [`Budget`] before it
+//! allocates. An exhausted budget stays exhausted, so code that cannot fail may skip its work and leave the error to the
+//! next check.
+
+use std::cell::Cell;
+
+use crate::problem::{Problem, Result};
+
+/// Limit for the text of a project, and for the text that its variables and references expand to.
+pub const TEXT_BYTES_MAX: usize = 2 << 20;
+/// Limit for the estimated memory of a resolved project, and of its plan.
+const MEMORY_BYTES_MAX: usize = 32 << 20;
+/// Estimated memory of a key or value, without its text.
+pub const VALUE_BYTES: usize = 112;
+/// Estimated memory of a small mapping: one B-tree node.
+pub const MAP_BYTES: usize = 1_024;
+
+/// The size of a value with all nested values.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Size {
+    pub values: usize,
+    pub depth: usize,
+    pub text_bytes: usize,
+    pub memory_bytes: usize,
+}
+
+/// The bytes used so far. They are never returned, which also limits repeated work.
+#[derive(Debug, Default)]
+pub struct Budget {
+    expanded_bytes: Cell<usize>,
+    memory_bytes: Cell<usize>,
+}
+
+impl Budget {
+    /// Fails if a limit has been exceeded.
+    pub fn check(&self) -> Result<()> {
+        within_limit("variables and references expand to at least", self.expanded_bytes.get(), TEXT_BYTES_MAX)?;
+        within_limit("the expanded project needs at least", self.memory_bytes.get(), MEMORY_BYTES_MAX)
+    }
+
+    fn is_exhausted(&self) -> bool {
+        self.expanded_bytes.get() > TEXT_BYTES_MAX || self.memory_bytes.get() > MEMORY_BYTES_MAX
+    }
+
+    /// Charges memory.
+    pub fn charge(&self, bytes: usize) -> Result<()> {
+        self.check()?;
+        self.memory_bytes.update(|used| used.saturating_add(bytes));
+        self.check()
+    }
+
+    /// Charges a copy of a value.
+    pub fn copy(&self, size: Size) -> Result<()> {
+        self.expanded_bytes.update(|used| used + size.text_bytes);
+        self.charge(size.memory_bytes)
+    }
+
+    /// Looks up a variable and charges its value. Returns `None` if the budget was already exhausted.
+    pub fn substitute(&self, lookup: impl FnOnce() -> Option<String>) -> Option<String> {
+        if self.is_exhausted() {
+            return None;
+        }
+        lookup().inspect(|value| self.expanded_bytes.update(|used| used + value.len()))
+    }
+}
+
+/// Checks a size against a limit of whole MiB. The error message starts with `subject`, followed by the size.
+///
+/// # Errors
+/// If the size exceeds the limit.
+pub fn within_limit(subject: &str, bytes: usize, limit: usize) -> Result<()> {
+    if bytes <= limit {
+        return Ok(());
+    }
+    let message = format!("{subject} {bytes} bytes; the limit is {limit} bytes ({} MiB)", limit >> 20);
+    let problem = Problem { is_too_large: true, ..Problem::new(message) };
+    Err(problem.hint("move large content into mounted folders, or split the project"))
+}
