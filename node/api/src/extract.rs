@@ -1,15 +1,17 @@
 //! Extractors of the parts of a request: options of reads and writes, the page of a list, the body. Anything that is
 //! not understood is refused with the offending value.
 
+use std::io::Write as _;
 use std::str::FromStr;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::{FromRequest, FromRequestParts, MatchedPath, Path, Query as UrlQuery, Request};
 use axum::http::header::{HeaderName, IF_MATCH};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use fabric::ids::IdempotencyKey;
+use fabric::json;
 use fabric::model::MachineState;
 use fabric::rpc::Refusal;
 use serde::de::DeserializeOwned;
@@ -323,25 +325,7 @@ pub struct Input<T>(pub T);
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Input<T> {
     type Rejection = Failure;
     async fn from_request(request: Request<Body>, _: &S) -> Result<Self, Failure> {
-        json_of(request, API_BODY_BYTES_MAX).await.map(Input)
-    }
-}
-
-/// 2^53: larger whole numbers are not all exact in floating point.
-const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
-
-/// Turns floating-point numbers that are whole into integers.
-fn without_points(value: &mut Value) {
-    match value {
-        Value::Number(number) => {
-            let whole = number.as_f64().filter(|at| number.is_f64() && at.fract() == 0.0 && at.abs() <= WHOLE_MAX);
-            if let Some(whole) = whole {
-                *value = (whole as i64).into();
-            }
-        }
-        Value::Array(items) => items.iter_mut().for_each(without_points),
-        Value::Object(fields) => fields.values_mut().for_each(without_points),
-        _ => {}
+        parse_body(&body_of(request, API_BODY_BYTES_MAX).await?, API_JSON_ALLOWANCE_BYTES).map(Input)
     }
 }
 
@@ -349,19 +333,24 @@ fn without_points(value: &mut Value) {
 ///
 /// # Errors
 /// When the value does not fit the type.
-pub fn read_value<T: DeserializeOwned>(mut value: Value) -> Result<T, serde_json::Error> {
-    without_points(&mut value);
-    from_value(&value)
+pub fn read_value<T: DeserializeOwned>(value: Value) -> Result<T, serde_json::Error> {
+    // Through text, so that the binary has only one deserializer for each type.
+    let text = value.to_string().into_bytes();
+    serde_json::from_slice(&json::with_integers(&text).unwrap_or(text)).map_err(without_position)
 }
 
-/// Like [`serde_json::from_value`], but through text, so that the binary has only one deserializer for each type.
-fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, serde_json::Error> {
-    serde_json::from_slice(value.to_string().as_bytes()).map_err(without_position)
+/// The start of an error message, which may quote a string as long as the body.
+fn shortened(error: &serde_json::Error) -> String {
+    let mut buffer = [0; 1_024];
+    let mut cursor = std::io::Cursor::new(&mut buffer[..]);
+    let ellipsis = if write!(cursor, "{error}").is_ok() { "" } else { "..." };
+    let length = cursor.position() as usize;
+    format!("{}{ellipsis}", String::from_utf8_lossy(&buffer[..length]))
 }
 
 /// Removes a position that refers to text which the client did not send.
 fn without_position(error: serde_json::Error) -> serde_json::Error {
-    let message = error.to_string();
+    let message = shortened(&error);
     serde::de::Error::custom(message.rsplit_once(" at line ").map_or(message.as_str(), |(cause, _)| cause))
 }
 
@@ -371,31 +360,44 @@ pub struct Bulk<T>(pub T);
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Bulk<T> {
     type Rejection = Failure;
     async fn from_request(request: Request<Body>, _: &S) -> Result<Self, Failure> {
-        json_of(request, API_BULK_BYTES_MAX).await.map(Bulk)
+        parse_body(&body_of(request, API_BULK_BYTES_MAX).await?, API_BULK_JSON_ALLOWANCE_BYTES).map(Bulk)
     }
 }
 
-async fn json_of<T: DeserializeOwned>(request: Request<Body>, bytes_max: usize) -> Result<T, Failure> {
+async fn body_of(request: Request<Body>, bytes_max: usize) -> Result<Bytes, Failure> {
     // The port has read it already, within its bounds.
-    let body = axum::body::to_bytes(request.into_body(), bytes_max).await.map_err(|_| too_large(bytes_max))?;
-    let text: &[u8] = if body.is_empty() { b"{}" } else { &body };
-    read(text).map_err(|error| not_understood(&error))
+    axum::body::to_bytes(request.into_body(), bytes_max).await.map_err(|_| too_large(bytes_max))
+}
+
+/// Parses a JSON body, unless that would take too much memory. See [`json::check_memory`].
+pub fn parse_body<T: DeserializeOwned>(body: &[u8], allowance_bytes: usize) -> Result<T, Failure> {
+    json::check_memory(body, allowance_bytes).map_err(too_many_values)?;
+    read(if body.is_empty() { b"{}" } else { body }).map_err(|error| not_understood(&error))
+}
+
+fn too_many_values(error: json::TooManyValues) -> Failure {
+    Failure::new("too-large", format!("body: {error}")).hint("send fewer objects and list items")
 }
 
 /// Deserialises JSON. `5.0` is accepted for 5, as JSON Schema has it: some languages write all numbers with a point.
 fn read<T: DeserializeOwned>(text: &[u8]) -> Result<T, serde_json::Error> {
     serde_json::from_slice(text).or_else(|error| {
-        let typed = serde_json::from_slice::<Value>(text).unwrap_or_default();
-        let mut meant = typed.clone();
-        without_points(&mut meant);
-        // The first error has the line and column.
-        if meant == typed { Err(error) } else { from_value(&meant) }
+        let Some(rewritten) = json::with_integers(text).filter(|_| error.is_data()) else { return Err(error) };
+        drop(error);
+        serde_json::from_slice(&rewritten).map_err(without_position)
     })
 }
 
-/// The body exceeds its bound.
+/// The failure for a body of unknown size that exceeds its limit.
 pub fn too_large(bytes_max: usize) -> Failure {
-    Failure::new("too-large", format!("the body exceeds {}", fabric::human::bytes(bytes_max as u64))).hint("send less")
+    body_too_large(&format!("more than {bytes_max}"), bytes_max)
+}
+
+/// The failure for a body of `size` bytes that exceeds its limit.
+pub fn body_too_large(size: &str, bytes_max: usize) -> Failure {
+    let limit = fabric::human::bytes(bytes_max as u64);
+    Failure::new("too-large", format!("the body has {size} bytes; the limit is {bytes_max} bytes ({limit})"))
+        .hint("send a smaller request")
 }
 
 /// An error message longer than this loses its list of the expected fields.
@@ -403,7 +405,7 @@ const WORDS_BYTES_MAX: usize = 300;
 
 /// The failure for JSON that does not fit its type. serde names the field only within its message.
 pub fn not_understood(error: &serde_json::Error) -> Failure {
-    let mut words = error.to_string();
+    let mut words = shortened(error);
     let field = words.split('`').nth(1).unwrap_or("").to_owned();
     // A list of all fields of a machine would fill a screen.
     if let Some(end) = words.find(", expected one of").filter(|_| words.len() > WORDS_BYTES_MAX) {
@@ -448,6 +450,13 @@ mod tests {
         let ttl = |text: &str| read::<CreateToken>(text.as_bytes()).map(|token| token.ttl_ms);
         assert_eq!(ttl("{\"ttl_ms\":60000.0}").unwrap(), ttl("{\"ttl_ms\":60000}").unwrap());
         assert!(ttl("{\"ttl_ms\":6.5}").is_err() && ttl("{\"ttl_ms\":1e300}").is_err());
+    }
+
+    #[test]
+    fn an_error_does_not_repeat_a_long_value() {
+        let body = format!("{{\"ttl_ms\":\"{}\"}}", "é".repeat(50_000));
+        let message = parse_body::<CreateToken>(body.as_bytes(), 0).unwrap_err().refusal.message;
+        assert!(message.len() < 1_100 && message.ends_with("..."), "{message}");
     }
 
     proptest! {

@@ -15,16 +15,18 @@ use fabric::ids::TokenId;
 use fabric::model::Name;
 use fabric::shares::{Pace, Share, Shares};
 use fabric::transport::GivenCertificate;
-use http_body_util::{BodyExt, Limited};
+use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use serde_json::Value;
 use smartnode_kv::limits::VALUE_BYTES_MAX;
 use tokio::time::Instant;
 use tower::ServiceExt;
 
+use super::anonymous::AnonymousRate;
 use super::attempts::WrongTokens;
 use super::backend::{Backend, Caller, Party, Rights, SessionId};
-use super::extract::too_large;
+use super::denials::RequestTrace;
+use super::extract::{body_too_large, too_large};
 use super::failure::{Class, Failure};
 use super::handlers::sessions::not_on_workers;
 use super::metrics::HttpMetrics;
@@ -46,6 +48,8 @@ pub type Pages = fn(&str, &HeaderMap) -> Option<Response<Body>>;
 enum RequestKind {
     /// Most requests.
     Usual,
+    /// Needs no token.
+    Open,
     /// Packs an image.
     Pack,
     /// Sends an archive or the content of a volume as its body.
@@ -66,6 +70,7 @@ impl RequestKind {
             _ => false,
         };
         match parts.uri.path().rsplit('/').next() {
+            _ if OPEN.contains(&parts.uri.path()) => RequestKind::Open,
             _ if is_bulk => RequestKind::Bulk,
             Some("images") if parts.method == Method::POST => RequestKind::Pack,
             Some("archives" | "content") if parts.method == Method::POST => RequestKind::Import,
@@ -77,7 +82,7 @@ impl RequestKind {
     /// How long it may take until its answer begins.
     fn patience(self) -> Duration {
         match self {
-            RequestKind::Usual | RequestKind::Value => API_REQUEST_TIMEOUT,
+            RequestKind::Usual | RequestKind::Open | RequestKind::Value => API_REQUEST_TIMEOUT,
             RequestKind::Pack | RequestKind::Bulk => API_PACK_TIMEOUT,
             RequestKind::Import => API_IMPORT_TIMEOUT,
         }
@@ -85,7 +90,11 @@ impl RequestKind {
 
     /// Bytes of its body.
     fn body_bytes_max(self) -> usize {
-        if self == RequestKind::Value { VALUE_BYTES_MAX } else { API_BODY_BYTES_MAX }
+        match self {
+            RequestKind::Open => API_OPEN_BYTES_MAX,
+            RequestKind::Value => VALUE_BYTES_MAX,
+            _ => API_BODY_BYTES_MAX,
+        }
     }
 }
 
@@ -142,6 +151,8 @@ pub struct Gate {
     pub pace: Pace<Name>,
     /// Requests with files under way, by the tenant of their caller.
     pub bulk: Arc<Shares<Option<Name>>>,
+    /// The rate of requests without a token.
+    pub anonymous: AnonymousRate,
     /// Wrong tokens of other hosts.
     pub wrong: Mutex<WrongTokens>,
 }
@@ -287,14 +298,23 @@ impl Gate {
         place.map_err(|_| Failure::new("busy", "too many requests with files are under way").hint("ask again"))
     }
 
-    async fn answer(&self, door: Door, mut request: Request<Incoming>) -> Result<Response<Body>, Failure> {
+    async fn answer(
+        &self,
+        door: Door,
+        mut request: Request<Incoming>,
+        trace: &mut RequestTrace,
+    ) -> Result<Response<Body>, Failure> {
         self.meant_for_us(door, request.headers())?;
         without_token(request.uri())?;
-        if let Some(page) = self.page(&request) {
+        let (page, open) = (self.page(&request), OPEN.contains(&request.uri().path()));
+        if (open || page.is_some()) && !matches!(door, Door::Unix { uid: 0 }) {
+            self.anonymous.admit(door.client(), request.uri().path()).await?;
+        }
+        if let Some(page) = page {
             return page;
         }
-        let open = OPEN.contains(&request.uri().path());
         let caller = if open { None } else { Some(self.who(door, &mut request).await?) };
+        trace.caller.clone_from(&caller);
         let token = caller.as_ref().and_then(|caller| caller.token);
         let _share = token.map(|token| self.requests.take(&token).ok_or_else(too_many)).transpose()?;
         let _turn = self.turn(caller.as_ref()).await?;
@@ -330,7 +350,12 @@ impl Gate {
 
     /// Serves one request.
     pub async fn serve(&self, door: Door, request: Request<Incoming>) -> Response<Body> {
-        let mut response = self.answer(door, request).await.unwrap_or_else(IntoResponse::into_response);
+        let mut trace = RequestTrace::of(&request);
+        let mut response = self.answer(door, request, &mut trace).await.unwrap_or_else(IntoResponse::into_response);
+        trace.finish(&*self.backend, &response, &|| match door {
+            Door::Unix { uid } => format!("uid {uid}"),
+            Door::Tcp(from) | Door::Tls { from, .. } => from.to_canonical().to_string(),
+        });
         if response.body().size_hint().exact().is_none() {
             // Otherwise nginx holds events and lines of logs back.
             response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
@@ -374,16 +399,28 @@ pub async fn redacted(backend: &dyn Backend, caller: &Caller, response: Response
 }
 
 /// The whole body, within its bounds of size and time.
-pub async fn read_body(body: Incoming, bytes_max: usize, patience: Duration) -> Result<Bytes, Failure> {
-    if body.size_hint().lower() > bytes_max as u64 {
-        return Err(too_large(bytes_max));
+pub async fn read_body(mut body: Incoming, bytes_max: usize, timeout: Duration) -> Result<Bytes, Failure> {
+    let announced = body.size_hint().lower();
+    if announced > bytes_max as u64 {
+        return Err(body_too_large(&announced.to_string(), bytes_max));
     }
-    match tokio::time::timeout(patience, Limited::new(body, bytes_max).collect()).await {
-        Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => Err(too_large(bytes_max)),
-        Ok(Err(error)) => Err(Failure::invalid("body", "cut off", error.to_string())),
+    // Frames are copied at once: a list of one-byte frames would take forty times the size of the body.
+    let read = async {
+        let mut content = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| Failure::invalid("body", "cut off", error.to_string()))?;
+            let data = frame.into_data().unwrap_or_default();
+            if content.len() + data.len() > bytes_max {
+                return Err(too_large(bytes_max));
+            }
+            content.extend_from_slice(&data);
+        }
+        Ok(content.into())
+    };
+    match tokio::time::timeout(timeout, read).await {
+        Ok(result) => result,
         Err(_) => {
-            let words = format!("the body did not arrive within {}", fabric::human::duration(patience));
+            let words = format!("the body did not arrive within {}", fabric::human::duration(timeout));
             Err(Failure::new("slow-request", words).hint("send it at once"))
         }
     }

@@ -6,6 +6,18 @@ use std::time::Duration;
 pub const API_BODY_BYTES_MAX: usize = 256 * 1024;
 /// Bytes of the body of a request that brings files: a project, an app, a list of chunks.
 pub const API_BULK_BYTES_MAX: usize = 20 << 20;
+/// Body limit of endpoints that need no token.
+pub const API_OPEN_BYTES_MAX: usize = 16 * 1024;
+/// Login requests per second from one address, after a burst of [`API_BURST`].
+pub const API_LOGINS_PER_SECOND: u64 = 20;
+/// The same for health probes, and separately for console files.
+pub const API_OPEN_READS_PER_SECOND: u64 = 500;
+/// Longest delay of a request above these rates. Further requests are refused.
+pub const API_OPEN_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Memory that a parsed JSON body may take in addition to four times its size.
+pub const API_JSON_ALLOWANCE_BYTES: usize = 2 << 20;
+/// The same for a body with files.
+pub const API_BULK_JSON_ALLOWANCE_BYTES: usize = 16 << 20;
 /// A client sends such a body within this time.
 pub const API_BULK_TIMEOUT: Duration = Duration::from_secs(120);
 /// Such requests that a node has in memory at once. One caller gets half of the free places, and further ones wait.
@@ -104,3 +116,7 @@ pub const FORWARD_LOOK: Duration = Duration::from_secs(2);
 /// After the client of a forwarded connection has gone, the machine still gets the data that the client had sent, until
 /// it has read none of it for this long.
 pub const FORWARD_DRAIN: Duration = Duration::from_secs(10);
+/// The maximum number of entries in a node's audit of denied requests, and in one response.
+pub const DENIALS_MAX: usize = 2_000;
+/// The default number of denied requests in a response.
+pub const DENIALS_DEFAULT: usize = 200;
