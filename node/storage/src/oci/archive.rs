@@ -79,7 +79,7 @@ pub async fn import(
 }
 
 fn read(store: &Store, from: Feed, ask: &Import) -> Result<(Digest, Image), TakeError> {
-    let (outside, inside) = (Budget::default(), Budget::default());
+    let outside = Budget::default();
     let (mut rest, _) = unpack(from, &outside).map_err(|error| match error.kind() {
         io::ErrorKind::Unsupported => {
             TakeError::Unsupported { problem: error.to_string(), hint: "decompress the file first" }
@@ -105,7 +105,7 @@ fn read(store: &Store, from: Feed, ask: &Import) -> Result<(Digest, Image), Take
     let (mut archive, mut session) = (Archive::default(), store.session());
     let mut members = Members::new(&mut whole);
     while let Some(member) = members.advance()? {
-        archive.take(member, &mut members, &mut session, &inside)?;
+        archive.take(member, &mut members, &mut session)?;
     }
     // The sender is not finished until its last byte has been read.
     io::copy(&mut whole, &mut io::sink())?;
@@ -125,6 +125,8 @@ type ArchiveLayer = (u64, Result<ReadLayer, LayerReadError>);
 struct Archive {
     documents: BTreeMap<String, Vec<u8>>,
     document_bytes: usize,
+    /// Shared by all layers.
+    budget: Budget,
     layers: BTreeMap<String, ArchiveLayer>,
     /// Links to layers, by path.
     links: BTreeMap<String, String>,
@@ -136,19 +138,13 @@ fn name(path: &[u8]) -> Result<String, TakeError> {
 }
 
 impl Archive {
-    fn take(
-        &mut self,
-        member: Member,
-        content: &mut impl Read,
-        session: &mut Session,
-        budget: &Budget,
-    ) -> Result<(), TakeError> {
+    fn take(&mut self, member: Member, content: &mut impl Read, session: &mut Session) -> Result<(), TakeError> {
         let path = name(&member.path)?;
         if self.documents.len() + self.layers.len() + self.links.len() > BLOBS_MAX {
             return Err(TakeError::Document(format!("the archive has more than {BLOBS_MAX} parts")));
         }
         match member.kind {
-            Kind::File => self.file(path, member.size, content, session, budget)?,
+            Kind::File => self.file(path, member.size, content, session)?,
             Kind::Symlink => {
                 let up = path.rsplit_once('/').map_or("", |(up, _)| up);
                 let target = [up.as_bytes(), &member.target].join(&b'/');
@@ -166,7 +162,6 @@ impl Archive {
         size: u64,
         content: &mut impl Read,
         session: &mut Session,
-        budget: &Budget,
     ) -> Result<(), TakeError> {
         let mut head = [0; BLOCK_BYTES];
         let length = fill(content, &mut head)?;
@@ -176,7 +171,7 @@ impl Archive {
             // In an OCI layout, blobs are named by their digests.
             let blob = path.strip_prefix("blobs/").map(|digest| digest.replacen('/', ":", 1));
             let sum = blob.and_then(|digest| Sum::like(&digest)).unwrap_or_else(Sum::sha256);
-            let taken = match layer::read(content, sum, true, session, budget) {
+            let taken = match layer::read(content, sum, true, session, &self.budget) {
                 Err(LayerReadError::Store(error)) => return Err(error.into()),
                 taken => taken,
             };

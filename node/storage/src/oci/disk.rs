@@ -52,6 +52,8 @@ pub fn format(head: &[u8]) -> Result<Option<Format>, TakeError> {
         },
         () if has(0, b"# Disk DescriptorFile") => return refuse(part),
         () if has(0, b"KDMV") && names(b"parentFileNameHint") => return refuse(part),
+        // With a capacity of 0, QEMU opens the files that the embedded descriptor names.
+        () if has(0, b"KDMV") && little(12) == 0 => return refuse(part),
         () if has(0, b"KDMV") => ("vmdk", Some(little(12).saturating_mul(512))),
         () if has(0, b"vhdxfile") => ("vhdx", Some(0)),
         () if has(0, b"conectix") => ("vpc", Some(big(48))),
@@ -215,6 +217,8 @@ mod tests {
             (&[(0, b"hello")], Ok(None)),
             (&[qcow2, (15, b"\x68")], Err("names another file")),
             (&[qcow2, (79, b"\x04")], Err("names another file")),
+            (&[(0, b"KDMV"), (28, b"\x01")], Err("names another file")),
+            (&[(0, b"KDMV"), (12, b"\x08")], Ok(Some(("vmdk", Some(4_096))))),
             (&[qcow2, (35, b"\x02")], Err("encrypted")),
             (&[qcow2, (25, b"\x01")], Err("14 TiB")),
             (&[cd, (VOLUME + 40, b"Debian 12 ARM64")], Err("for arm64")),

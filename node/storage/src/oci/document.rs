@@ -1,7 +1,7 @@
 //! Reads OCI manifests and indexes, and accepts only those of images.
 
 use super::manifest::{Descriptor, ImageIndex, ImageManifest};
-use super::take::TakeError;
+use super::take::{TakeError, check_json};
 use crate::images::image::SourceLayerV1;
 
 /// The media type of an image configuration.
@@ -24,6 +24,7 @@ impl Document {
     /// # Errors
     /// When it is neither, or describes something other than an image.
     pub fn read(json: &[u8]) -> Result<Self, TakeError> {
+        check_json(json)?;
         if let Ok(index) = serde_json::from_slice(json) {
             return Ok(Document::Index(Box::new(index)));
         }

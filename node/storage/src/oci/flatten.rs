@@ -8,6 +8,7 @@ use std::ops::Bound;
 
 use thiserror::Error;
 
+use super::limits::MEMBERS_MAX;
 use crate::images::limits::LINKS_FOLLOWED_MAX;
 use crate::tree::entry::{Layer, LayerEntryV1, LayerError, LayerKindV1, Tally, check, shown};
 use crate::tree::limits::{PATH_BYTES_MAX, TREE_ENTRIES_MAX, TREE_TEXT_BYTES_MAX};
@@ -145,6 +146,10 @@ impl Flat {
             if self.names.len() > TREE_ENTRIES_MAX {
                 return Err(LayerError::Bound { what: "entries", max: TREE_ENTRIES_MAX as u64 }.into());
             }
+            // Removed entries stay in memory, and one member can create many parent directories.
+            if self.nodes.len() > MEMBERS_MAX {
+                return Err(LayerError::Bound { what: "entries in all layers", max: MEMBERS_MAX as u64 }.into());
+            }
             if self.text > TREE_TEXT_BYTES_MAX {
                 return Err(LayerError::Bound { what: "bytes of names", max: TREE_TEXT_BYTES_MAX as u64 }.into());
             }
@@ -198,6 +203,11 @@ impl Flat {
                     links += 1;
                     if links > LINKS_FOLLOWED_MAX {
                         return Err(FlattenError::Loop(shown(path)));
+                    }
+                    if target.len() > PATH_BYTES_MAX {
+                        return Err(
+                            LayerError::Bound { what: "bytes in a link target", max: PATH_BYTES_MAX as u64 }.into()
+                        );
                     }
                     if target.starts_with(b"/") {
                         here.clear();

@@ -23,6 +23,8 @@ use crate::zeros::is_zero;
 const WHITEOUT: &[u8] = b".wh.";
 /// Prefix of special marks: that of opaque directories, and remains of the old file system aufs.
 const MARK: &[u8] = b".wh..wh.";
+/// Memory of an extended attribute without its name and value.
+const XATTR_OVERHEAD_BYTES: usize = 96;
 
 /// A layer after it was read.
 #[derive(Debug, Clone, Default)]
@@ -57,6 +59,12 @@ pub enum LayerReadError {
 }
 
 impl ReadLayer {
+    /// Copies a layer that an image lists more than once, if the budget allows it.
+    pub(super) fn repeat(&self, budget: &Budget) -> Result<Self, LayerReadError> {
+        self.changes.iter().try_for_each(|change| charge(&change.clone().into_entry(), budget))?;
+        Ok(self.clone())
+    }
+
     /// Stores its changes beside the files' content, so that further images with this layer need not fetch it.
     ///
     /// # Errors
@@ -76,19 +84,23 @@ pub fn known(source: SourceLayerV1, mut session: Session, budget: &Budget) -> Op
     let (digest, known) = (source.digest, source.known?);
     let entries = session.layer(&known)?;
     for entry in &entries {
-        let (target, blocks) = match &entry.kind {
-            LayerKindV1::File { size, .. } => (0, blocks_of(*size)),
-            LayerKindV1::Symlink { target } | LayerKindV1::Hardlink { of: target } => (target.len(), 0),
-            _ => (0, 0),
-        };
-        budget.member(entry.path.len() + target + bytes_of(&entry.xattrs), blocks).ok()?;
+        charge(entry, budget).ok()?;
     }
     let changes = entries.into_iter().map(Change::of_entry).collect();
     Some((ReadLayer { changes, digest, diff_id: None, left_out: known.left_out, known: Some(known) }, session))
 }
 
+fn charge(entry: &LayerEntryV1, budget: &Budget) -> io::Result<()> {
+    let (target, blocks) = match &entry.kind {
+        LayerKindV1::File { size, .. } => (0, blocks_of(*size)),
+        LayerKindV1::Symlink { target } | LayerKindV1::Hardlink { of: target } => (target.len(), 0),
+        _ => (0, 0),
+    };
+    budget.member(entry.path.len() + target + bytes_of(&entry.xattrs), blocks)
+}
+
 fn bytes_of(xattrs: &[(Vec<u8>, Vec<u8>)]) -> usize {
-    xattrs.iter().map(|(name, value)| name.len() + value.len()).sum()
+    xattrs.iter().map(|(name, value)| XATTR_OVERHEAD_BYTES + name.len() + value.len()).sum()
 }
 
 /// Normalises a path in an archive to a relative one; none if it leads out. The root becomes the empty path.

@@ -249,6 +249,8 @@ impl<R: Read> Members<R> {
 
 fn until_zero(mut text: Vec<u8>) -> Vec<u8> {
     text.truncate(text.iter().position(|byte| *byte == 0).unwrap_or(text.len()));
+    // The budget counts only the length.
+    text.shrink_to_fit();
     text
 }
 

@@ -31,10 +31,16 @@ impl Budget {
         }
         let text = self.text.fetch_add(text, Ordering::Relaxed).saturating_add(text);
         let blocks = self.blocks.fetch_add(blocks, Ordering::Relaxed).saturating_add(blocks);
-        match text <= MEMBERS_TEXT_BYTES_MAX && blocks <= MEMBERS_BLOCKS_MAX {
-            true => Ok(()),
-            false => Err(io::Error::other("the names of its files, or the holes in them, are too large")),
-        }
+        let message = if text > MEMBERS_TEXT_BYTES_MAX {
+            format!(
+                "file names and attributes are too large: at least {text} bytes; the limit is {MEMBERS_TEXT_BYTES_MAX}"
+            )
+        } else if blocks > MEMBERS_BLOCKS_MAX {
+            format!("files with their holes are too large: at least {blocks} blocks; the limit is {MEMBERS_BLOCKS_MAX}")
+        } else {
+            return Ok(());
+        };
+        Err(io::Error::other(message))
     }
 
     fn bytes(&self, count: usize) -> io::Result<()> {

@@ -7,6 +7,7 @@ use thiserror::Error;
 
 use super::flatten::{Flat, FlattenError};
 use super::layer::{LayerReadError, ReadLayer};
+use super::limits::DOCUMENT_BYTES_MAX;
 use crate::images::config::ImageConfig;
 use crate::images::image::{Image, OriginV1};
 use crate::images::{Store, StoreError};
@@ -68,11 +69,18 @@ pub enum TakeError {
     Io(#[from] io::Error),
 }
 
+/// Refuses a manifest or configuration that would take too much memory to parse.
+pub(super) fn check_json(json: &[u8]) -> Result<(), TakeError> {
+    fabric::json::check_memory(json, DOCUMENT_BYTES_MAX)
+        .map_err(|error| TakeError::Document(format!("invalid image metadata: {error}")))
+}
+
 /// Reads an image's configuration and checks that it runs on a platform.
 ///
 /// # Errors
 /// When it is no image configuration, or is for another platform.
 pub fn config_for(platform: &Platform, json: &[u8]) -> Result<ImageConfig, TakeError> {
+    check_json(json)?;
     let config = ImageConfig::read(json);
     let config = config.map_err(|error| TakeError::Document(format!("it has no image configuration: {error}")))?;
     // Images without programs need not name a platform.

@@ -11,7 +11,7 @@ use crate::oci::layer::ReadLayer;
 use crate::oci::limits::INDEX_DEPTH_MAX;
 use crate::oci::manifest::{Descriptor, ImageIndex, ImageManifest};
 use crate::oci::sum::{is_sum_of, sha256};
-use crate::oci::take::{TakeError, config_for};
+use crate::oci::take::{TakeError, check_json, config_for};
 use crate::registry::{Platform, Reference};
 
 /// Annotations in an OCI layout that name an image: the first one has the full name, the second any form.
@@ -43,6 +43,9 @@ fn lacks(what: &str) -> TakeError {
 /// When there is none or more than one, or when parts of it are missing, damaged or for another platform.
 pub fn choose(archive: Archive, ask: &Import) -> Result<Chosen, TakeError> {
     let platform = ask.platform.clone().unwrap_or_else(Platform::here);
+    for json in ["index.json", "manifest.json"].into_iter().filter_map(|name| archive.documents.get(name)) {
+        check_json(json)?;
+    }
     if let Some(index) = archive.documents.get("index.json").and_then(|json| serde_json::from_slice(json).ok()) {
         return of_layout(archive, &index, ask, &platform);
     }
@@ -179,7 +182,7 @@ impl Archive {
         let mut taken = Vec::new();
         for (at, path) in real.iter().enumerate() {
             let part: ArchiveLayer = match self.layers.get(*path) {
-                Some((size, Ok(layer))) if real[at + 1..].contains(path) => (*size, Ok(layer.clone())),
+                Some((size, Ok(layer))) if real[at + 1..].contains(path) => (*size, layer.repeat(&self.budget)),
                 _ => self.layers.remove(*path).ok_or_else(|| lacks(&format!("the layer {path}")))?,
             };
             taken.push((part.0, part.1?));

@@ -128,3 +128,43 @@ async fn what_is_no_archive_of_an_image_says_so() {
     let archive = Tar::new().file("c.json", config(&[]).as_bytes()).file("manifest.json", without.as_bytes()).done();
     assert!(error(&store, &archive, None).await.contains("lacks the layer none"));
 }
+
+#[tokio::test]
+async fn dense_json_is_refused_before_it_is_parsed() {
+    let (_dir, store) = store();
+    let list = json!([{ "Config": "c", "Layers": vec![""; 100_000] }]).to_string();
+    let message = error(&store, &Tar::new().file("manifest.json", list.as_bytes()).done(), None).await;
+    assert!(message.contains("too many JSON values"), "{message}");
+}
+
+#[test]
+fn repeated_layers_and_empty_attributes_use_up_the_budget() {
+    let (_dir, store) = store();
+    let nearly_spent = || {
+        let budget = Budget::default();
+        budget.member(MEMBERS_TEXT_BYTES_MAX - 2, 0).unwrap();
+        budget
+    };
+    let read =
+        |tar: Vec<u8>, budget: &Budget| layer::read(&tar[..], Sum::sha256(), false, &mut store.session(), budget);
+    let budget = nearly_spent();
+    let first = read(layer("x"), &budget).unwrap();
+    first.repeat(&budget).unwrap();
+    first.repeat(&budget).unwrap_err();
+    read(Tar::new().pax(&[("SCHILY.xattr.", b"")]).file("f", b"").done(), &nearly_spent()).unwrap_err();
+}
+
+#[test]
+fn the_padding_of_a_long_link_is_not_kept_in_memory() {
+    let tar =
+        Tar::new().member("long", EntryType::GNULongLink, 0, &[0; 9_000]).link("l", EntryType::Symlink, "x").done();
+    assert_eq!(Members::new(&tar[..]).advance().unwrap().unwrap().target.capacity(), 0);
+}
+
+#[tokio::test]
+async fn an_overlong_link_is_not_followed() {
+    let (_dir, store) = store();
+    let tar = Tar::new().pax(&[("linkpath", &[b'/'; 9_000])]).link("l", EntryType::Symlink, "x").file("l/f", b"");
+    let message = error(&store, &layout(&[tar.done()], |_| ()), None).await;
+    assert!(message.contains("bytes in a link target"), "{message}");
+}
