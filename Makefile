@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo demo-release test test-e2e unit lint check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm bench bench-overlay peers build package test-package sim swarm mutants fmt setup tools browser clients virtual clean
+.PHONY: help demo demo-release test test-e2e unit lint check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm bench bench-overlay peers build package test-package sim swarm mutants fuzz fmt setup tools browser clients virtual clean
 
 # Checks the host, then installs the given groups of scripts/setup.
 prepare = @./scripts/preflight $@ $(1) && ./scripts/setup $(1)
@@ -103,6 +103,10 @@ swarm: ## the simulator's long swarm: SEEDS=n, FROM=n, NODES=n, SECONDS=n
 
 mutants: ## plants each bug of sim/mutants in a copy of the sources, for a swarm to find; ONLY=name for one
 	./scripts/mutants $(ONLY)
+
+fuzz: ## fuzz the parsers under a memory cap; SECONDS=n per target, ONLY=name for one
+	@./scripts/setup fuzz
+	./scripts/fuzz $(or $(SECONDS),60) $(ONLY)
 
 fmt: ## format the sources
 	cargo fmt --all

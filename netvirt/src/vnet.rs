@@ -101,7 +101,7 @@ impl Vnet {
             && (1..length).contains(&bytes)
             && segment > 0
             && (length - bytes).div_ceil(segment) <= SEGMENTS_MAX;
-        right.then_some(Train { vnet: *self, tcp_at, head: bytes, segment, total: length - bytes })
+        right.then(|| Train { vnet: *self, tcp_at, head: bytes, segment, total: length - bytes })
     }
 }
 

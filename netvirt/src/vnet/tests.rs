@@ -115,3 +115,12 @@ fn a_part_of_a_train_is_a_train_or_a_segment() {
         }
     }
 }
+
+#[test]
+fn a_tcp_header_longer_than_its_frame_is_refused() {
+    let mut frame = crate::fixtures::train(false, b"data", 2);
+    let data_offset = VNET_BYTES + HEADER_BYTES + crate::frame::IPV4_BYTES + 12;
+    frame[data_offset] = 0xf0;
+    let (vnet, inner) = Vnet::parse(&frame).unwrap();
+    assert_eq!(vnet.train(inner, inner.len()), None);
+}

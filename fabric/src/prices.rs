@@ -1,6 +1,15 @@
 //! Amounts of money and price lists, as people write them. Pure.
 
-use smartnode_api::types::Prices;
+use std::collections::BTreeMap;
+
+/// A parsed price list.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct PriceList {
+    /// Three capital letters, such as `EUR`.
+    pub currency: String,
+    /// Unit prices by meter, in millionths of the currency.
+    pub price_micros: BTreeMap<String, u64>,
+}
 
 /// Reads `12`, `0.5`, `0,012` or `12.50 EUR`: millionths, and the currency if it is named.
 ///
@@ -29,8 +38,8 @@ pub fn amount(text: &str) -> Result<(u64, Option<String>), String> {
 ///
 /// # Errors
 /// The words for the user.
-pub fn list<'a>(entries: impl Iterator<Item = &'a str>) -> Result<Prices, String> {
-    let (mut prices, is_gap) = (Prices::default(), |c: char| c.is_whitespace() || "=;,:".contains(c));
+pub fn list<'a>(entries: impl Iterator<Item = &'a str>) -> Result<PriceList, String> {
+    let (mut prices, is_gap) = (PriceList::default(), |c: char| c.is_whitespace() || "=;,:".contains(c));
     for entry in entries.map(|entry| entry.split('#').next().unwrap_or_default().replace('"', "")) {
         let entry = entry.trim_matches(is_gap);
         let (meter, price) = entry.split_once(is_gap).unwrap_or((entry, ""));

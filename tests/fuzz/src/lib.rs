@@ -1,0 +1,152 @@
+//! Fuzz targets for `make fuzz`. Each passes arbitrary bytes to parsers, which must not panic, hang or exhaust memory.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::{Mac, Schedule, Vni};
+use netvirt::directory::{Endpoint, Network, Tenant};
+use netvirt::forward::{self, Sent};
+use netvirt::superframe::{self, Assembler, PieceHeader};
+use smartnode_compose::Variables;
+use smartnode_compose::parcel::{Content, Parcel};
+use smartnode_storage::images::config::ImageConfig;
+use smartnode_storage::{Document, Members, disk_format};
+
+/// Returns whether the input is valid.
+pub type Target = fn(&[u8]) -> bool;
+
+/// All targets. Each has valid sample inputs in `seeds/NAME`.
+pub const TARGETS: &[(&str, Target)] = &[
+    ("compose", compose),
+    ("cron", cron),
+    ("disk", disk),
+    ("dotenv", dotenv),
+    ("frame", frame),
+    ("json", json),
+    ("manifest", manifest),
+    ("prices", prices),
+    ("tar", tar),
+];
+
+/// Form feeds separate the compose file from the files `a`, `b` and `c`.
+fn compose(input: &[u8]) -> bool {
+    let mut parts = input.split(|byte| *byte == 0x0c);
+    let text = String::from_utf8_lossy(parts.next().unwrap_or_default());
+    let mut parcel = Parcel::default();
+    for (path, bytes) in ["/p/a", "/p/b", "/p/c"].into_iter().zip(parts) {
+        parcel.files.insert(path.to_owned(), Content { bytes: bytes.to_vec(), is_program: false });
+    }
+    let variables = Variables::from([("A".to_owned(), "1".to_owned()), ("LONG".to_owned(), "x".repeat(10_000))]);
+    parcel.load(&text, ("shop", "/p"), &variables).is_ok_and(|project| {
+        project.printed();
+        smartnode_compose::plan::plan(&parcel, &project).is_ok()
+    })
+}
+
+fn dotenv(input: &[u8]) -> bool {
+    smartnode_compose::dotenv::parse(".env", &String::from_utf8_lossy(input), &|_| None).is_ok()
+}
+
+fn cron(input: &[u8]) -> bool {
+    let Ok(schedule) = String::from_utf8_lossy(input).parse::<Schedule>() else { return false };
+    let (hour, minute) = schedule.times().next().expect("a valid schedule has a time of day");
+    assert!(hour < 24 && minute < 60 && schedule.is_at(hour, minute));
+    true
+}
+
+fn prices(input: &[u8]) -> bool {
+    fabric::prices::list(String::from_utf8_lossy(input).lines()).is_ok()
+}
+
+fn json(input: &[u8]) -> bool {
+    let is_valid = |text: &[u8]| serde_json::from_slice::<serde_json::Value>(text).is_ok();
+    if let Some(rewritten) = fabric::json::with_integers(input) {
+        assert_eq!(is_valid(&rewritten), is_valid(input));
+    }
+    fabric::json::check_memory(input, 1 << 20).is_ok()
+}
+
+fn manifest(input: &[u8]) -> bool {
+    Document::read(input).is_ok() | ImageConfig::read(input).is_ok()
+}
+
+fn tar(input: &[u8]) -> bool {
+    let mut archive = input.to_vec();
+    // Without a correct checksum, a mutated header would never be parsed.
+    for header in archive.chunks_exact_mut(512).filter(|block| block[257..].starts_with(b"ustar")) {
+        header[148..156].fill(b' ');
+        let sum: u32 = header.iter().copied().map(u32::from).sum();
+        header[148..156].copy_from_slice(format!("{sum:07o}\0").as_bytes());
+    }
+    let mut members = Members::new(&archive[..]);
+    std::iter::from_fn(|| members.advance().transpose()).all(|member| member.is_ok())
+}
+
+/// The disk repeats the input, so that a short input reaches tables at high offsets.
+fn disk(input: &[u8]) -> bool {
+    let mut read_at = |offset: u64, buffer: &mut [u8]| {
+        let mut rotated = input.to_vec();
+        rotated.rotate_left(offset as usize % input.len());
+        buffer.chunks_mut(input.len()).for_each(|part| part.copy_from_slice(&rotated[..part.len()]));
+        Ok(())
+    };
+    let Ok(Some((format, _))) = disk_format(input) else { return false };
+    fabric::disk_image::check_complete(format, 256 << 10, &mut read_at).is_ok()
+}
+
+/// A network with machine 1 on node 1 and machine 2 on node 2.
+fn network() -> Network {
+    let subnets = ["10.0.0.0/24", "fd00::/64"].map(|subnet| subnet.parse().expect("valid subnet"));
+    let mut network = Network::new(Vni::new(7).expect("valid VNI"), Tenant::named("a"), subnets.to_vec(), 1_400);
+    let endpoint = |n: u8| Endpoint {
+        machine: MachineId([n; 16]),
+        mac: Mac([2, 0, 0, 0, 0, n]),
+        addresses: vec![Ipv4Addr::new(10, 0, 0, 10 + n).into(), [0xfd00, 0, 0, 0, 0, 0, 0, 10 + u16::from(n)].into()],
+        node: NodeId([n; 32]),
+        epoch: 1,
+        previous: None,
+    };
+    network.replace(1, vec![endpoint(1), endpoint(2)]).expect("valid endpoints");
+    network
+}
+
+/// An overlay datagram with one frame, which is routed, split, and reassembled without the piece that the header names.
+fn frame(input: &[u8]) -> bool {
+    let Some((header, packet)) = PieceHeader::parse(&Bytes::copy_from_slice(input)) else { return false };
+    let Some((_, ethernet)) = netvirt::vnet::Vnet::parse(&packet) else { return false };
+    let (network, sender) = (network(), NodeId([1; 32]));
+    let sent = Sent { by: sender, epoch: header.epoch, forwarded: header.forwarded };
+    let _ = forward::ingress(&network, sender, ethernet);
+    let _ = forward::egress(&network, NodeId([2; 32]), sent, ethernet, ethernet.len());
+    superframe::segments(&packet);
+    let (mut assembler, mut arrived) = (Assembler::default(), Vec::new());
+    assembler.push(Duration::ZERO, header, packet.clone(), &mut arrived);
+    let ranges = superframe::cut(&packet, 128, false).unwrap_or_default();
+    let pieces = u8::try_from(ranges.len()).expect("at most 255 pieces");
+    for (index, range) in (0..pieces).zip(ranges).filter(|(index, _)| *index != header.index) {
+        assembler.push(Duration::ZERO, PieceHeader { index, pieces, ..header }, packet.slice(range), &mut arrived);
+    }
+    assembler.end(&mut arrived);
+    pieces > 0 && netvirt::frame::Frame::parse(ethernet).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "reads the seeds")]
+    fn every_target_accepts_its_seeds() {
+        let seeds = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds");
+        assert_eq!(fs::read_dir(&seeds).unwrap().count(), super::TARGETS.len());
+        let mut refused = Vec::new();
+        for (name, target) in super::TARGETS {
+            let paths = fs::read_dir(seeds.join(name)).unwrap().map(|entry| entry.unwrap().path());
+            refused.extend(paths.filter(|path| !target(&fs::read(path).unwrap())));
+        }
+        assert!(refused.is_empty(), "{refused:?}");
+    }
+}
