@@ -55,6 +55,14 @@ impl Format {
     }
 }
 
+/// When an `smtp://` sink uses STARTTLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StartTls {
+    Off,
+    IfOffered,
+    Required,
+}
+
 /// The address of a sink. It may hold secrets, and so has no `Debug`.
 #[derive(Clone)]
 pub struct Address {
@@ -141,6 +149,52 @@ impl Address {
     fn parameters(&self, key: &str) -> Vec<String> {
         let pairs = self.url.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
         pairs.filter(|(name, _)| *name == key).flat_map(|(_, values)| values.split(',')).map(decoded).collect()
+    }
+
+    /// Whether a mail, syslog or AMQP connection starts with a TLS handshake.
+    pub(crate) fn has_implicit_tls(&self) -> bool {
+        matches!(self.url.scheme(), "smtps" | "syslog+tls" | "amqps")
+    }
+
+    /// The pinned certificate fingerprint, in lower case and without colons.
+    pub(crate) fn fingerprint(&self) -> Option<String> {
+        self.parameters("fingerprint").pop().map(|text| text.replace(':', "").to_ascii_lowercase())
+    }
+
+    pub(crate) fn start_tls(&self) -> StartTls {
+        match self.parameters("tls").pop().as_deref() {
+            _ if self.fingerprint().is_some() => StartTls::Required,
+            Some("required") => StartTls::Required,
+            Some("off") if self.login().is_none() => StartTls::Off,
+            _ => StartTls::IfOffered,
+        }
+    }
+
+    /// Validates `tls=` and `fingerprint=` of a new sink, and returns whether either is set. [`Address::parse`] accepts
+    /// any values, because stored addresses may predate these options.
+    ///
+    /// # Errors
+    /// The rule that the address breaks.
+    pub fn check_tls_options(&self) -> Result<bool, &'static str> {
+        // The query of an HTTP address belongs to the server.
+        if Format::OF_HTTP.contains(&self.format) {
+            return Ok(false);
+        }
+        let is_smtp = self.url.scheme() == "smtp";
+        let is_sha256 = |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        match (self.parameters("tls").pop().as_deref(), self.fingerprint()) {
+            (None, None) => Ok(false),
+            (Some(_), _) if !is_smtp => Err("tls= applies only to smtp://"),
+            (Some(mode), _) if !matches!(mode, "off" | "required") => Err("expected tls=off or tls=required"),
+            (Some("off"), _) if self.start_tls() != StartTls::Off => {
+                Err("tls=off cannot be combined with a login or a fingerprint")
+            }
+            _ if !is_smtp && !self.has_implicit_tls() => Err("fingerprint= requires a scheme with TLS"),
+            (_, Some(pinned)) if !is_sha256(&pinned) || self.parameters("fingerprint").len() > 1 => {
+                Err("expected one SHA-256 fingerprint of 64 hexadecimal digits")
+            }
+            _ => Ok(true),
+        }
     }
 
     /// The sender and the recipients of mail.

@@ -1,139 +1,139 @@
 //! AMQP 0-9-1: messages go to a topic exchange, and requests come from a queue.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
+mod connection;
+mod frame;
+#[cfg(test)]
+mod tests;
 
-use amqprs::callbacks::ChannelCallback;
-use amqprs::channel::{
-    BasicAckArguments, BasicConsumeArguments, BasicPublishArguments, BasicQosArguments, Channel,
-    ConfirmSelectArguments, ExchangeDeclareArguments, QueueDeclareArguments,
-};
-use amqprs::connection::{Connection, OpenConnectionArguments};
-use amqprs::error::Error;
-use amqprs::tls::TlsAdaptor;
-use amqprs::{Ack, BasicProperties, Cancel, CloseChannel, Nack, Return};
-use async_trait::async_trait;
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio_rustls::TlsConnector;
+use std::convert::Infallible;
 
-use crate::dial;
+use tokio::time::{Instant, timeout};
+
+use self::connection::{Connection, EMPTY_TABLE, Error, HEARTBEAT_INTERVAL, RESERVED};
+use self::frame::Field::{self, Short, U8, U16, U32, U64};
+use self::frame::{Properties, method};
+use crate::delivery::{Delivery, START_WINDOW};
 use crate::forms::Message;
 use crate::target::{Commands, Target};
 
-/// Time to log in and to open a channel.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Seconds between heartbeats, by which the broker gives the requests of a dead node to the next one.
-const HEARTBEAT: u16 = 10;
-/// Pause between two looks at whether the connection is still there.
-const LOOK: Duration = Duration::from_secs(1);
+const ACCESS_REFUSED: u64 = 403;
+const NOT_FOUND: u64 = 404;
+const NO_FLAGS: Field = U8(0);
+const PASSIVE: Field = U8(1);
+const DURABLE: Field = U8(2);
 
-/// A confirmed number, and whether all lower ones are confirmed with it; or why the channel is of no more use.
-type News = Result<(u64, bool), String>;
-
-struct Listener(UnboundedSender<News>);
-
-#[async_trait]
-impl ChannelCallback for Listener {
-    async fn close(&mut self, _: &Channel, close: CloseChannel) -> Result<(), Error> {
-        let _ = self.0.send(Err(format!("the broker: {}", close.reply_text())));
-        Ok(())
-    }
-    async fn cancel(&mut self, _: &Channel, _: Cancel) -> Result<(), Error> {
-        let _ = self.0.send(Err("the queue of commands is gone".to_owned()));
-        Ok(())
-    }
-    async fn flow(&mut self, _: &Channel, active: bool) -> Result<bool, Error> {
-        Ok(active)
-    }
-    async fn publish_ack(&mut self, _: &Channel, ack: Ack) {
-        let _ = self.0.send(Ok((ack.delivery_tag(), ack.mutiple())));
-    }
-    async fn publish_nack(&mut self, _: &Channel, _: Nack) {
-        let _ = self.0.send(Err("the broker does not take a message".to_owned()));
-    }
-    async fn publish_return(&mut self, _: &Channel, _: Return, _: BasicProperties, _: Vec<u8>) {}
-}
-
-fn failed(error: Error) -> String {
-    format!("the broker: {error}")
-}
-
-async fn open(target: &Target) -> Result<(Connection, Channel, UnboundedReceiver<News>), String> {
-    let address = &target.address;
-    if target.fence.is_some() {
-        return Err("brokers are for operators".to_owned());
-    }
-    let (user, password) = address.login().unwrap_or_else(|| ("guest".to_owned(), "guest".to_owned()));
-    let mut arguments = OpenConnectionArguments::new(address.host(), address.port, &user, &password);
-    arguments.virtual_host(&address.names()[0]).heartbeat(HEARTBEAT).connection_name("smartnode");
-    if address.url.scheme() == "amqps" {
-        arguments.tls_adaptor(TlsAdaptor::new(TlsConnector::from(dial::tls()), address.host().to_owned()));
-    }
-    let opening = async {
-        let connection = Connection::open(&arguments).await?;
-        let (channel, (told, news)) = (connection.open_channel(None).await?, unbounded_channel());
-        channel.register_callback(Listener(told)).await?;
-        Ok((connection, channel, news))
-    };
-    tokio::time::timeout(OPEN_TIMEOUT, opening).await.map_err(|_| "the broker does not answer in time")?.map_err(failed)
-}
-
-/// Publishes all messages, and waits until the broker has confirmed them.
-pub async fn send(target: &Target, messages: &[Message]) -> Result<(), String> {
-    let ((connection, channel, mut news), [_, exchange, _]) = (open(target).await?, target.address.names());
-    let declared = ExchangeDeclareArguments::new(&exchange, "topic").durable(true).finish();
-    channel.exchange_declare(declared).await.map_err(failed)?;
-    channel.confirm_select(ConfirmSelectArguments::default()).await.map_err(failed)?;
-    for message in messages {
-        let mut properties = BasicProperties::default();
-        let id = &message.id[..message.id.floor_char_boundary(255)];
-        properties.with_content_type("application/cloudevents+json").with_message_id(id).with_persistence(true);
-        let to = BasicPublishArguments::new(&exchange, &format!("{}.{}", message.topic, message.kind));
-        channel
-            .basic_publish(properties, message.cloud_event(&target.cluster).into_bytes(), to)
-            .await
-            .map_err(failed)?;
-    }
-    let mut open: BTreeSet<u64> = (1..=messages.len() as u64).collect();
-    while !open.is_empty() {
-        let (number, with_lower) = news.recv().await.ok_or("the broker has ended the connection")??;
-        open.retain(|open| *open > number || (*open < number && !with_lower));
-    }
-    let _ = channel.close().await;
-    let _ = connection.close().await;
-    Ok(())
-}
-
-/// Answers the requests of the queue one by one. Each leaves the queue after its answer.
-pub async fn take_commands(target: &Target, commands: &dyn Commands) -> Result<(), String> {
-    let ((connection, channel, mut news), [.., queue]) = (open(target).await?, target.address.names());
-    channel.queue_declare(QueueDeclareArguments::durable_client_named(&queue)).await.map_err(failed)?;
-    channel.basic_qos(BasicQosArguments::new(0, 1, false)).await.map_err(failed)?;
-    let (_, mut requests) = channel.basic_consume_rx(BasicConsumeArguments::new(&queue, "")).await.map_err(failed)?;
-    while connection.is_open() {
-        let request = tokio::select! {
-            biased;
-            Some(Err(why)) = news.recv() => return Err(why),
-            request = requests.recv() => request,
-            () = tokio::time::sleep(LOOK) => continue,
-        };
-        let Some(request) = request else { break };
-        let asked = request.basic_properties.unwrap_or_default();
-        let answer =
-            commands.answer(asked.message_id().map(String::as_str), &request.content.unwrap_or_default()).await;
-        if let Some(reply_to) = asked.reply_to() {
-            let mut properties = BasicProperties::default();
-            properties.with_content_type("application/json");
-            if let Some(id) = asked.correlation_id().or(asked.message_id()) {
-                properties.with_correlation_id(id);
-            }
-            channel
-                .basic_publish(properties, answer, BasicPublishArguments::new("", reply_to))
-                .await
-                .map_err(failed)?;
+/// Creates an exchange or queue only if it is missing. An existing one may have any type, and needs no configure
+/// permission.
+async fn declare(connection: &mut Connection, request: u32, identity: &[Field<'_>]) -> Result<(), Error> {
+    let arguments = |flags| [&[RESERVED], identity, &[flags, EMPTY_TABLE]].concat();
+    match connection.call(request, &arguments(PASSIVE)).await {
+        Err(Error { channel_code: Some(NOT_FOUND), .. }) => {
+            connection.open_channel().await?;
+            connection.call(request, &arguments(DURABLE)).await
         }
-        let Some(delivered) = request.deliver else { break };
-        channel.basic_ack(BasicAckArguments::new(delivered.delivery_tag(), false)).await.map_err(failed)?;
+        // A user who may not inspect it may still be allowed to use it.
+        Err(Error { channel_code: Some(ACCESS_REFUSED), .. }) => connection.open_channel().await,
+        result => result,
+    }
+}
+
+/// Waits for the confirmation of the last message. Returns whether it was routed to a queue.
+async fn confirmation(connection: &mut Connection) -> Result<bool, Error> {
+    let mut is_routed = true;
+    loop {
+        match connection.next_method().await? {
+            (method::RETURN, _) => is_routed = false,
+            (method::ACK, _) => return Ok(is_routed),
+            (method::NACK, _) => return Err("the broker rejected a message; a queue may be full".into()),
+            (method::BLOCKED, mut reason) => {
+                return Err(format!("the broker is blocking publishers: {}", reason.text()?).into());
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Publishes one message at a time. With several in flight, a rejected one could be overtaken by later ones.
+async fn publish(
+    connection: &mut Connection,
+    target: &Target,
+    messages: &[Message],
+    delivery: &mut Delivery,
+) -> Result<(), Error> {
+    let (started, [_, exchange, _]) = (Instant::now(), target.address.names());
+    declare(connection, method::EXCHANGE_DECLARE, &[Short(exchange.as_bytes()), Short(b"topic")]).await?;
+    connection.call(method::CONFIRM_SELECT, &[NO_FLAGS]).await?;
+    for message in messages {
+        let properties = Properties {
+            content_type: Some("application/cloudevents+json".into()),
+            is_persistent: true,
+            message_id: Some(message.id.clone().into()),
+            ..Properties::default()
+        };
+        let (key, body) = (format!("{}.{}", message.topic, message.kind), message.cloud_event(&target.cluster));
+        connection.publish(&exchange, key.as_bytes(), &properties, body.as_bytes()).await?;
+        if !confirmation(connection).await? {
+            let reason = format!("no queue is bound to exchange {exchange} for routing key {key}");
+            // Consumers often bind only some event kinds, so those must not hold up the rest.
+            if matches!(message.topic, "usage" | "audit") {
+                return Err(reason.into());
+            }
+            delivery.record_drop(1, reason);
+        }
+        delivery.done += 1;
+        if started.elapsed() > START_WINDOW {
+            break;
+        }
     }
     Ok(())
+}
+
+/// Publishes messages, and counts those that the broker confirms.
+pub async fn send(target: &Target, messages: &[Message], delivery: &mut Delivery) -> Result<(), String> {
+    let mut connection = Connection::open(target).await.map_err(|error| error.reason)?;
+    let published = publish(&mut connection, target, messages, delivery).await;
+    connection.close().await;
+    published.map_err(|error| error.reason)
+}
+
+/// Reads a delivered request, runs it and publishes the reply.
+async fn handle_request(connection: &mut Connection, commands: &dyn Commands) -> Result<(), Error> {
+    let (request, body) = connection.content(commands.request_bytes_max()).await?;
+    let id = request.message_id.as_deref().map(|id| match str::from_utf8(id) {
+        Ok(text) => text.to_owned(),
+        Err(_) => id.escape_ascii().to_string(),
+    });
+    let mut running = commands.answer(id.as_deref(), body);
+    let reply = loop {
+        match timeout(HEARTBEAT_INTERVAL, &mut running).await {
+            Ok(reply) => break reply,
+            // The request runs to its end even if the connection is lost.
+            Err(_) => drop(connection.heartbeat().await),
+        }
+    };
+    let Some(queue) = request.reply_to else { return Ok(()) };
+    let correlation_id = request.correlation_id.or(request.message_id);
+    let properties =
+        Properties { content_type: Some("application/json".into()), correlation_id, ..Properties::default() };
+    connection.publish("", &queue, &properties, &reply).await
+}
+
+/// Handles the requests in the queue one by one, and acknowledges each after its reply.
+pub async fn take_commands(target: &Target, commands: &dyn Commands) -> Result<Infallible, Error> {
+    let (mut connection, [.., queue]) = (Connection::open(target).await?, target.address.names());
+    let (queue, prefetch_count) = (Short(queue.as_bytes()), U16(1));
+    declare(&mut connection, method::QUEUE_DECLARE, &[queue]).await?;
+    connection.call(method::QOS, &[U32(0), prefetch_count, NO_FLAGS]).await?;
+    connection.send(method::CONSUME, &[RESERVED, queue, Short(b""), NO_FLAGS, EMPTY_TABLE]).await?;
+    loop {
+        match connection.next_method().await? {
+            (method::CANCEL, _) => return Err("the command queue was deleted".into()),
+            (method::DELIVER, mut arguments) => {
+                let (_consumer, delivery_tag) = (arguments.text()?, arguments.number(8)?);
+                handle_request(&mut connection, commands).await?;
+                connection.send(method::ACK, &[U64(delivery_tag), NO_FLAGS]).await?;
+            }
+            _ => {}
+        }
+    }
 }

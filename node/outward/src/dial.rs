@@ -48,14 +48,19 @@ pub async fn connect(target: &Target) -> Result<TcpStream, String> {
     Err(format!("it cannot be reached: {why}"))
 }
 
+/// The CAs that this host trusts.
+pub static ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    Arc::new(roots)
+});
+
 /// TLS with the authorities that this host trusted when it was first needed.
 pub fn tls() -> Arc<ClientConfig> {
     static CONFIG: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let builder = builder.with_safe_default_protocol_versions().expect("ring has ciphers for them");
-        Arc::new(builder.with_root_certificates(roots).with_no_client_auth())
+        Arc::new(builder.with_root_certificates(ROOTS.clone()).with_no_client_auth())
     });
     CONFIG.clone()
 }

@@ -7,6 +7,8 @@ use serde_json::{Value, json};
 
 /// Characters of a message in a chat: Discord takes 2,000, and ntfy 4,096 bytes.
 const CHAT_BYTES_MAX: usize = 1_900;
+/// Longest syslog message. By default, rsyslog parses anything beyond 8,096 bytes as a separate message.
+const SYSLOG_BYTES_MAX: usize = 8_000;
 
 /// Whether a message is bad news.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -46,11 +48,31 @@ fn time(at_ms: u64) -> String {
     format!("{time:.3}")
 }
 
-fn one_line(text: &str) -> String {
+pub(crate) fn one_line(text: &str) -> String {
     text.replace(|c: char| c.is_control() && c != '\t', " ")
 }
 
+/// Splits a line into parts of at most `bytes_max`, as measured after rsyslog has expanded each tab to `#011`.
+fn syslog_parts(line: &str, bytes_max: usize) -> Vec<&str> {
+    let (mut parts, mut start, mut bytes) = (Vec::new(), 0, 0);
+    for (at, character) in line.char_indices() {
+        let width = if character == '\t' { "#011".len() } else { character.len_utf8() };
+        if bytes + width > bytes_max {
+            parts.push(&line[start..at]);
+            (start, bytes) = (at, 0);
+        }
+        bytes += width;
+    }
+    parts.push(&line[start..]);
+    parts
+}
+
 impl Message {
+    /// Whether this is the event of a `sink test`.
+    pub fn is_test(&self) -> bool {
+        self.topic == "event" && self.kind == "test-sink"
+    }
+
     /// As a CloudEvent 1.0 in JSON.
     pub fn cloud_event(&self, cluster: &str) -> String {
         let mut event = json!({
@@ -71,7 +93,8 @@ impl Message {
     }
 
     /// As a message of RFC 5424, of the facility `daemon`. Its structured data has the example number of RFC 5612.
-    pub fn syslog(&self, cluster: &str) -> String {
+    /// A long text becomes several messages with the same header and numbered parts.
+    pub fn syslog(&self, cluster: &str) -> Vec<String> {
         let word = |text: &str, most: usize| match text
             .chars()
             .filter(char::is_ascii_graphic)
@@ -87,7 +110,14 @@ impl Message {
         let tenant = self.tenant.as_ref().map(|tenant| format!(" tenant=\"{}\"", quoted(tenant))).unwrap_or_default();
         let head =
             format!("<{priority}>1 {} {} {program} - {}", time(self.at_ms), word(cluster, 255), word(&self.kind, 32));
-        format!("{head} [smartnode@32473 id=\"{}\"{tenant}] {}", quoted(&self.id), one_line(&self.text))
+        let (head, text) =
+            (format!("{head} [smartnode@32473 id=\"{}\"{tenant}", quoted(&self.id)), one_line(&self.text));
+        let parts = syslog_parts(&text, SYSLOG_BYTES_MAX.saturating_sub(head.len() + r#" part="999/999"] "#.len()));
+        let message = |(at, part): (usize, &&str)| match parts.len() {
+            1 => format!("{head}] {part}"),
+            count => format!("{head} part=\"{}/{count}\"] {part}", at + 1),
+        };
+        parts.iter().enumerate().map(message).collect()
     }
 }
 
@@ -115,16 +145,19 @@ pub fn chat(messages: &[Message]) -> (String, usize) {
     (text, count)
 }
 
-/// A message of Slack, which mentions nobody and has no markup.
+fn code_block(text: &str) -> String {
+    format!("```\n{}\n```", text.replace('`', "'"))
+}
+
+/// A Slack or Mattermost message without mentions or markup. Mattermost ignores `mrkdwn: false`, hence the code block.
 pub fn slack(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    json!({ "text": text, "mrkdwn": false, "unfurl_links": false }).to_string()
+    json!({ "text": code_block(&text), "unfurl_links": false }).to_string()
 }
 
 /// The same of Discord.
 pub fn discord(text: &str) -> String {
-    json!({ "content": format!("```\n{}\n```", text.replace('`', "'")), "allowed_mentions": { "parse": [] } })
-        .to_string()
+    json!({ "content": code_block(text), "allowed_mentions": { "parse": [] } }).to_string()
 }
 
 /// A request of OTLP with log records, in JSON.

@@ -5,6 +5,7 @@
 
 pub mod address;
 mod bus;
+mod delivery;
 mod dial;
 pub mod forms;
 mod mail;
@@ -13,6 +14,7 @@ mod syslog;
 pub mod target;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod web;
 
 use std::sync::Arc;
@@ -21,17 +23,25 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use self::address::Format;
-use self::forms::Message;
+pub use self::delivery::Delivery;
+use self::forms::{Message, one_line};
 use self::target::{Commands, Target};
 
 /// One call of [`Post::send`] ends after this time, however slowly a sink answers.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest error or drop reason.
+const REASON_BYTES_MAX: usize = 500;
 
-/// Carries messages out of the node. Errors are words for the sink's owner, and quote nothing that a sink has answered by HTTP.
+/// Makes text from a remote server safe to store and display.
+fn sanitize(reason: &str) -> String {
+    one_line(&reason[..reason.floor_char_boundary(REASON_BYTES_MAX)])
+}
+
+/// Carries messages out of the node. Errors are for the sink's owner, and never quote the body of an HTTP error.
 #[async_trait]
 pub trait Post: Send + Sync {
-    /// Sends messages in their order. Returns how many of them the sink has confirmed, and why it has not confirmed more.
-    async fn send(&self, target: &Target, messages: &[Message]) -> (usize, Option<String>);
+    /// Makes one attempt to send messages in their order.
+    async fn send(&self, target: &Target, messages: &[Message]) -> Delivery;
 
     /// Hands the requests that wait at a broker to `commands`, until the connection ends. Returns why it has.
     async fn take_commands(&self, target: &Target, commands: Arc<dyn Commands>) -> String;
@@ -43,29 +53,26 @@ pub struct HostPost;
 
 #[async_trait]
 impl Post for HostPost {
-    async fn send(&self, target: &Target, messages: &[Message]) -> (usize, Option<String>) {
-        let mut sent = 0;
+    async fn send(&self, target: &Target, messages: &[Message]) -> Delivery {
+        let mut delivery = Delivery::default();
         let sending = async {
             match target.address.format {
-                Format::Mail => mail::send(target, messages).await?,
-                Format::Syslog => syslog::send(target, messages).await?,
-                Format::Amqp => bus::send(target, messages).await?,
-                _ => web::send(target, messages, &mut sent).await?,
+                Format::Mail => mail::send(target, messages, &mut delivery).await,
+                Format::Syslog => syslog::send(target, messages).await.map(|()| delivery.done = messages.len()),
+                Format::Amqp => bus::send(target, messages, &mut delivery).await,
+                _ => web::send(target, messages, &mut delivery).await,
             }
-            Ok(())
         };
-        match tokio::time::timeout(SEND_TIMEOUT, sending).await {
-            Ok(Ok(())) => (messages.len(), None),
-            Ok(Err(why)) => (sent, Some(why)),
-            // A slow sink that gets on is not failing.
-            Err(_) => (sent, (sent == 0).then(|| format!("it has not answered in {} s", SEND_TIMEOUT.as_secs()))),
-        }
+        let error = match tokio::time::timeout(SEND_TIMEOUT, sending).await {
+            Ok(result) => result.err().as_deref().map(sanitize),
+            // A slow sink that makes progress is not failing.
+            Err(_) => (delivery.done == 0).then(|| format!("timed out after {} s", SEND_TIMEOUT.as_secs())),
+        };
+        Delivery { error, drop_reason: sanitize(&delivery.drop_reason), ..delivery }
     }
 
     async fn take_commands(&self, target: &Target, commands: Arc<dyn Commands>) -> String {
-        bus::take_commands(target, &*commands)
-            .await
-            .err()
-            .unwrap_or_else(|| "the broker has ended the connection".to_owned())
+        let Err(error) = bus::take_commands(target, &*commands).await;
+        sanitize(&error.reason)
     }
 }

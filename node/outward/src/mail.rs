@@ -1,16 +1,78 @@
 //! Mail by SMTP.
 
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::{Duration, UNIX_EPOCH};
 
 use lettre::message::header::ContentType;
+use lettre::transport::smtp::Error;
 use lettre::transport::smtp::authentication::{Credentials, Mechanism};
-use lettre::transport::smtp::client::{AsyncSmtpConnection, TlsParameters};
-use lettre::transport::smtp::extension::ClientId;
+use lettre::transport::smtp::client::{AsyncSmtpConnection, AsyncTokioStream};
+use lettre::transport::smtp::commands::{Data, Mail, Rcpt, Starttls};
+use lettre::transport::smtp::extension::{ClientId, Extension, MailBodyParameter, MailParameter};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf, Take};
 use tokio::net::TcpStream;
 
+use crate::address::StartTls;
+use crate::delivery::Delivery;
 use crate::dial;
 use crate::forms::{self, Message};
 use crate::target::Target;
+use crate::tls::{self, Stream};
+
+/// Total size of a server's replies. lettre checks the length of a line only after it has buffered all of it.
+const REPLY_BYTES_MAX: u64 = 64 << 10;
+
+/// The stream below an SMTP session. TLS is set up outside lettre, which cannot pin certificates.
+#[derive(Debug)]
+struct Transport {
+    /// Read before the stream. lettre expects a greeting in each session, but servers send none after STARTTLS.
+    greeting: &'static [u8],
+    stream: Take<Box<dyn Stream>>,
+}
+
+impl AsyncRead for Transport {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.greeting {
+            [] => Pin::new(&mut self.stream).poll_read(context, buffer),
+            _ => Pin::new(&mut self.greeting).poll_read(context, buffer),
+        }
+    }
+}
+
+impl AsyncWrite for Transport {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(self.stream.get_mut()).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(self.stream.get_mut()).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(self.stream.get_mut()).poll_shutdown(context)
+    }
+}
+
+impl AsyncTokioStream for Transport {
+    fn peer_addr(&self) -> io::Result<SocketAddr> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
+fn describe(error: Error) -> String {
+    match error.status() {
+        Some(code) => format!("the mail server returned {code} {}", dial::cause(&error)),
+        None => format!("SMTP session failed: {}", dial::cause(&error)),
+    }
+}
 
 fn compose(target: &Target, messages: &[Message]) -> Result<lettre::Message, String> {
     let ((from, to), (subject, text)) = (target.address.mailboxes()?, forms::mail(messages, &target.cluster));
@@ -24,35 +86,78 @@ fn compose(target: &Target, messages: &[Message]) -> Result<lettre::Message, Str
     to.into_iter().fold(mail, |mail, to| mail.to(to)).body(text).map_err(|error| error.to_string())
 }
 
-/// Sends one mail with all messages. A password leaves this host within TLS alone.
-pub async fn send(target: &Target, messages: &[Message]) -> Result<(), String> {
-    let (mail, stream) = (compose(target, messages)?, dial::connect(target).await?);
-    let failed = |error: lettre::transport::smtp::Error| format!("the mail server: {error}");
-    let tls = || TlsParameters::new(target.address.host().to_owned()).map_err(failed);
-    let hello = ClientId::Domain(mail.envelope().from().map_or("localhost", |from| from.domain()).to_owned());
-    let peer = TcpStream::peer_addr(&stream).map_err(|error| error.to_string())?;
-    let connection = match target.address.url.scheme() {
-        // The library begins with TLS only on connections of its own.
-        "smtps" => {
-            drop(stream);
-            AsyncSmtpConnection::connect_tokio1(peer, Some(dial::CONNECT_TIMEOUT), &hello, Some(tls()?), None).await
-        }
-        _ => AsyncSmtpConnection::connect_with_transport(Box::new(stream), &hello).await,
-    };
-    let (mut connection, is_here) = (connection.map_err(failed)?, peer.ip().is_loopback());
-    if connection.can_starttls() && !is_here {
-        connection.starttls(tls()?, &hello).await.map_err(failed)?;
+async fn start_session(
+    stream: Box<dyn Stream>,
+    greeting: &'static [u8],
+    hello: &ClientId,
+) -> Result<AsyncSmtpConnection, String> {
+    let transport = Transport { greeting, stream: stream.take(REPLY_BYTES_MAX) };
+    AsyncSmtpConnection::connect_with_transport(Box::new(transport), hello).await.map_err(describe)
+}
+
+/// Opens a session. If the address has a password, the session is either encrypted or on loopback.
+async fn connect(target: &Target, hello: &ClientId) -> Result<AsyncSmtpConnection, String> {
+    let (address, socket) = (&target.address, dial::connect(target).await?);
+    if address.has_implicit_tls() {
+        return start_session(tls::handshake(address, socket).await?, b"", hello).await;
     }
+    // lettre does not give its stream back, so it gets a duplicate of the socket.
+    let plain = socket.as_fd().try_clone_to_owned().and_then(|descriptor| TcpStream::from_std(descriptor.into()));
+    let mut session = start_session(Box::new(plain.map_err(|error| error.to_string())?), b"", hello).await?;
+    let needs_tls = match address.start_tls() {
+        StartTls::Required => true,
+        StartTls::Off => false,
+        StartTls::IfOffered if socket.peer_addr().is_ok_and(|peer| peer.ip().is_loopback()) => false,
+        StartTls::IfOffered => session.can_starttls() || address.login().is_some(),
+    };
+    if !needs_tls {
+        return Ok(session);
+    }
+    if !session.can_starttls() {
+        return Err("the mail server does not offer STARTTLS, which a login, fingerprint= or tls=required needs".into());
+    }
+    session.command(Starttls).await.map_err(describe)?;
+    start_session(tls::handshake(address, socket).await?, b"220 ready\r\n", hello).await
+}
+
+/// Sends one mail with all messages to the recipients that the server accepts. Fails if it accepts none.
+pub async fn send(target: &Target, messages: &[Message], delivery: &mut Delivery) -> Result<(), String> {
+    let mail = compose(target, messages)?;
+    let (from, content) = (mail.envelope().from(), mail.formatted());
+    let hello = ClientId::Domain(from.map_or("localhost", |from| from.domain()).to_owned());
+    let mut session = connect(target, &hello).await?;
     if let Some((user, password)) = target.address.login() {
-        if !connection.is_encrypted() && !is_here {
-            return Err("the mail server offers no TLS, so the password is not sent".to_owned());
-        }
-        connection
+        session
             .auth(&[Mechanism::Plain, Mechanism::Login], &Credentials::new(user, password))
             .await
-            .map_err(failed)?;
+            .map_err(describe)?;
     }
-    connection.send(mail.envelope(), &mail.formatted()).await.map_err(failed)?;
-    let _ = tokio::time::timeout(dial::CONNECT_TIMEOUT, connection.quit()).await;
+    // Only addresses can be non-ASCII: the subject and the body are encoded.
+    let mut parameters = Vec::new();
+    if !content.is_ascii() && session.server_info().supports_feature(Extension::SmtpUtfEight) {
+        parameters = vec![MailParameter::SmtpUtfEight, MailParameter::Body(MailBodyParameter::EightBitMime)];
+    }
+    session.command(Mail::new(from.cloned(), parameters)).await.map_err(describe)?;
+    let (mut refused, mut reason) = (Vec::new(), String::new());
+    for recipient in mail.envelope().to() {
+        match session.command(Rcpt::new(recipient.clone(), Vec::new())).await {
+            Ok(_) => {}
+            Err(error) if error.status().is_some() => {
+                refused.push(recipient.to_string());
+                reason = format!("mail to {} was refused: {}", refused.join(", "), describe(error));
+            }
+            Err(error) => return Err(describe(error)),
+        }
+    }
+    if refused.len() == mail.envelope().to().len() {
+        return Err(reason);
+    }
+    session.command(Data).await.map_err(describe)?;
+    session.message(&content).await.map_err(describe)?;
+    delivery.done = messages.len();
+    if !refused.is_empty() {
+        delivery.record_drop(messages.len(), reason);
+    }
+    let _ = tokio::time::timeout(dial::CONNECT_TIMEOUT, session.quit()).await;
     Ok(())
 }

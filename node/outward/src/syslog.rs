@@ -4,26 +4,25 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UdpSocket;
-use tokio_rustls::TlsConnector;
 
 use crate::dial;
 use crate::forms::Message;
 use crate::target::Target;
+use crate::tls::{self, Stream};
 
 /// Time for the server to read everything and to close its side.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest message in a datagram.
-const DATAGRAM_BYTES_MAX: usize = 8_000;
+/// Time for an ICMP error to arrive after the last datagram.
+const ICMP_DELAY: Duration = Duration::from_millis(20);
 
-async fn stream(mut to: impl AsyncRead + AsyncWrite + Unpin, lines: &[String]) -> io::Result<()> {
+async fn stream(mut to: Box<dyn Stream>, lines: &[String]) -> io::Result<()> {
     to.write_all(lines.iter().map(|line| format!("{} {line}", line.len())).collect::<String>().as_bytes()).await?;
     to.shutdown().await?;
-    // A server that has died with unread messages resets the connection.
+    // A server that has died with unread messages resets the connection. A TLS server may reject the client only now.
     match tokio::time::timeout(CLOSE_TIMEOUT, to.read(&mut [0; 64])).await {
-        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionReset => Err(error),
+        Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
         _ => Ok(()),
     }
 }
@@ -32,23 +31,21 @@ async fn stream(mut to: impl AsyncRead + AsyncWrite + Unpin, lines: &[String]) -
 async fn datagrams(to: SocketAddr, lines: &[String]) -> io::Result<()> {
     let any = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+    // Only a connected socket reports a closed port.
+    socket.connect(to).await?;
     for line in lines {
-        socket.send_to(&line.as_bytes()[..line.floor_char_boundary(DATAGRAM_BYTES_MAX)], to).await?;
+        socket.send(line.as_bytes()).await?;
     }
-    Ok(())
+    tokio::time::sleep(ICMP_DELAY).await;
+    socket.take_error()?.map_or(Ok(()), Err)
 }
 
 /// Sends all messages.
 pub async fn send(target: &Target, messages: &[Message]) -> Result<(), String> {
-    let lines: Vec<String> = messages.iter().map(|message| message.syslog(&target.cluster)).collect();
+    let lines: Vec<String> = messages.iter().flat_map(|message| message.syslog(&target.cluster)).collect();
     let sent = match target.address.url.scheme() {
         "syslog+udp" => datagrams(dial::addresses(target).await?[0], &lines).await,
-        "syslog+tls" => {
-            let name = ServerName::try_from(target.address.host().to_owned()).map_err(|error| error.to_string())?;
-            let plain = dial::connect(target).await?;
-            async { stream(TlsConnector::from(dial::tls()).connect(name, plain).await?, &lines).await }.await
-        }
-        _ => stream(dial::connect(target).await?, &lines).await,
+        _ => stream(tls::connect(target).await?, &lines).await,
     };
     sent.map_err(|error| format!("the syslog server: {error}"))
 }

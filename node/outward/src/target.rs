@@ -28,5 +28,9 @@ pub struct Target {
 #[async_trait]
 pub trait Commands: Send + Sync {
     /// The answer to a request; both are JSON. `id` is the same when the broker delivers the request again.
-    async fn answer(&self, id: Option<&str>, request: &[u8]) -> Vec<u8>;
+    /// For an oversized request, `request` holds only its size in bytes.
+    async fn answer(&self, id: Option<&str>, request: Result<Vec<u8>, u64>) -> Vec<u8>;
+
+    /// The size limit of a request.
+    fn request_bytes_max(&self) -> usize;
 }

@@ -1,7 +1,8 @@
+mod http;
+mod smtp;
+
 use std::sync::{Arc, Mutex};
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -13,7 +14,7 @@ use crate::target::Fence;
 
 const HOSTILE: &str = "<!channel> @everyone ``` \"]\r\nBcc: eve@example.org";
 
-fn message(number: u64) -> Message {
+pub fn message(number: u64) -> Message {
     let (id, kind, subject, text) = (format!("1-{number}"), "unwell".into(), "db".into(), HOSTILE.into());
     let tenant = Some("acme".into());
     Message {
@@ -29,7 +30,7 @@ fn message(number: u64) -> Message {
     }
 }
 
-fn target(address: &str, fence: Option<Fence>) -> Target {
+pub fn target(address: &str, fence: Option<Fence>) -> Target {
     Target {
         address: Address::parse(address, None).unwrap(),
         secret: vec![7; 32],
@@ -90,11 +91,52 @@ fn texts_of_users_stay_text() {
     let discord: Value = serde_json::from_str(&forms::discord(&text)).unwrap();
     assert_eq!(discord["content"].as_str().unwrap().matches("```").count(), 2);
     assert!(!forms::mail(&[message(1)], "c1").0.contains(['\r', '\n']));
-    let line = Message { tenant: Some("a\"]".into()), ..message(1) }.syslog("c1");
+    let line = Message { tenant: Some("a\"]".into()), ..message(1) }.syslog("c1").remove(0);
     assert!(line.starts_with(
         r#"<27>1 1970-01-01T00:00:01.000Z c1 smartnode - unwell [smartnode@32473 id="1-1" tenant="a\"\]"] <!"#
     ));
     assert!(!line.contains('\n'));
+}
+
+#[test]
+fn mentions_stay_inside_a_code_block_for_mattermost() {
+    let message: Value = serde_json::from_str(&forms::slack("``` @channel")).unwrap();
+    assert_eq!(message["text"], "```\n''' @channel\n```");
+}
+
+#[test]
+fn long_syslog_lines_are_split_without_loss() {
+    let text = "é\t€x".repeat(9_000);
+    let (parts, mut joined) = (Message { text: text.clone(), ..message(1) }.syslog("c1"), String::new());
+    for (at, part) in parts.iter().enumerate() {
+        assert!(part.starts_with("<27>1 ") && part.replace('\t', "#011").len() <= 8_000);
+        joined += part.split_once(&format!(r#"tenant="acme" part="{}/{}"] "#, at + 1, parts.len())).unwrap().1;
+    }
+    assert_eq!(joined, text);
+    assert_eq!(Message::default().syslog("c1").len(), 1);
+}
+
+#[test]
+fn tls_options_that_would_have_no_effect_are_rejected() {
+    let pin = format!("fingerprint={}", ["AB"; 32].join(":"));
+    let check = |text: &str| {
+        let text = text.replace("PIN", &pin) + "&from=a@b.example&to=a@b.example";
+        Address::parse(&text, None).unwrap().check_tls_options()
+    };
+    for valid in ["smtp://h?tls=off", "smtp://u:p@h?PIN", "syslog+tls://h?PIN", "amqps://h?PIN"] {
+        assert_eq!(check(valid), Ok(true), "{valid}");
+    }
+    for invalid in [
+        "smtp://u:p@h?tls=off",
+        "smtp://h?tls=off&PIN",
+        "smtp://h?tls=1",
+        "smtps://h?tls=off",
+        "amqp://h?PIN",
+        "smtp://h?PIN0",
+    ] {
+        assert!(check(invalid).is_err(), "{invalid}");
+    }
+    assert_eq!(check("https://h?tls=1"), Ok(false));
 }
 
 #[test]
@@ -113,7 +155,7 @@ async fn a_webhook_counts_what_was_confirmed_and_quotes_no_answer() {
         server(vec![answer("200 OK", &page), answer("204 No Content", ""), answer("502 Bad Gateway", &page)]).await;
     let messages: Vec<Message> = (1..=4).map(message).collect();
     let told = HostPost.send(&target(&format!("http://127.0.0.1:{port}/hook"), None), &messages).await;
-    assert_eq!(told, (2, Some("it answers 502 Bad Gateway".into())));
+    assert_eq!((told.done, told.error), (2, Some("the server returned 502 Bad Gateway".into())));
     let first = got.lock().unwrap()[0].clone();
     let (head, body) = first.split_once("\r\n\r\n").unwrap();
     assert!(head.contains(&format!("webhook-signature: {}", forms::signature(&[7; 32], "1-1", 5, body))), "{head}");
@@ -128,7 +170,7 @@ async fn a_sink_that_never_answers_is_given_up() {
     for address in
         ["http://127.0.0.1:PORT", "smtp://127.0.0.1:PORT?from=a@b.example&to=a@b.example", "amqp://127.0.0.1:PORT"]
     {
-        let (sent, why) =
+        let Delivery { done: sent, error: why, .. } =
             HostPost.send(&target(&address.replace("PORT", &port.to_string()), None), &[message(1)]).await;
         assert!(sent == 0 && why.is_some(), "{address}");
     }
@@ -140,46 +182,18 @@ async fn a_fence_holds_behind_names_and_redirections() {
     let names_alone: Fence = Arc::new(|host| host.parse::<std::net::IpAddr>().is_err());
     for scheme in ["http", "smtp", "syslog", "syslog+udp", "amqp"] {
         let address = format!("{scheme}://localhost:{closed}/?from=a@b.example&to=a@b.example");
-        let (sent, why) = HostPost.send(&target(&address, Some(names_alone.clone())), &[message(1)]).await;
+        let Delivery { done: sent, error: why, .. } =
+            HostPost.send(&target(&address, Some(names_alone.clone())), &[message(1)]).await;
         assert!(
             sent == 0 && why.is_some_and(|why| why.contains("open to this tenant") || scheme == "amqp"),
             "{scheme}"
         );
     }
     let (open, _) = server(vec![answer(&format!("307 Go\r\nlocation: http://127.0.0.1:{closed}/"), "")]).await;
-    let (sent, why) =
+    let Delivery { done: sent, error: why, .. } =
         HostPost.send(&target(&format!("http://127.0.0.1:{open}"), Some(Arc::new(|_| true))), &[message(1)]).await;
     assert!(sent == 0 && why.unwrap().contains("no redirection"));
     assert_eq!(reached.lock().unwrap().len(), 0);
-}
-
-#[test]
-fn an_id_token_counts_only_for_its_client_and_its_login() {
-    let good = json!({ "iss": "https://id", "aud": ["us", "them"], "azp": "us", "exp": 1_000, "nonce": "n", "sub": "7",
-        "email": "eve@example.org", "realm": { "roles": ["ops", 5] } });
-    let read = |claims: &Value| {
-        let token = format!("head.{}.signature", URL_SAFE_NO_PAD.encode(claims.to_string()));
-        oidc::claims(&token, ("https://id", "us"), Some("n"), 1_000_000)
-    };
-    let person = oidc::person(&read(&good).unwrap(), "realm.roles");
-    assert_eq!(
-        (&person.name[..], person.email, person.groups),
-        ("7", None, vec!["ops".to_owned()]),
-        "the address is not verified"
-    );
-    for (claim, wrong) in [
-        ("iss", json!("https://eve")),
-        ("aud", json!("them")),
-        ("azp", json!("them")),
-        ("exp", json!(600)),
-        ("nonce", json!("m")),
-        ("sub", json!("")),
-    ] {
-        let mut claims = good.clone();
-        claims[claim] = wrong;
-        assert!(read(&claims).is_err(), "{claim}");
-    }
-    assert!(read(&json!([1])).is_err() && oidc::safe_url("http://id.example").is_err());
 }
 
 #[tokio::test]

@@ -3,16 +3,24 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use reqwest::header::CONTENT_TYPE;
-use reqwest::{Client, ClientBuilder, RequestBuilder, Response, redirect};
+use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
+use reqwest::{Client, ClientBuilder, RequestBuilder, Response, StatusCode, redirect};
+use serde_json::Value;
+use tokio::time::Instant;
+use url::Url;
 
-use crate::address::Format;
+use crate::address::{Address, Format};
+use crate::delivery::{Delivery, START_WINDOW};
 use crate::dial;
 use crate::forms::{self, Message, Tone};
 use crate::target::Target;
 
 /// Time for one request with its answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for sinks. Standard Webhooks recommends 15 to 30 s.
+const SINK_TIMEOUT: Duration = Duration::from_secs(20);
+/// Longest delay that a sink can request.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 /// An answer is read up to this size, so that its connection can be used again.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
@@ -75,31 +83,73 @@ fn request(post: RequestBuilder, target: &Target, messages: &[Message]) -> (Requ
     }
 }
 
+fn endpoint(address: &Address) -> Url {
+    let mut url = address.url.clone();
+    // Without `wait`, Discord responds before it has saved the message.
+    if address.format == Format::Discord {
+        let others = address.url.query_pairs().filter(|(name, _)| name != "wait");
+        url.query_pairs_mut().clear().extend_pairs(others).append_pair("wait", "true");
+    }
+    url
+}
+
+/// The delay in `Retry-After`, which is a number of seconds or a date.
+fn retry_after(response: &Response, now_ms: u64) -> Option<Duration> {
+    let value = response.headers().get(RETRY_AFTER)?.to_str().ok()?;
+    let seconds = value.parse().ok().or_else(|| {
+        let date = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(value).ok()?;
+        u64::try_from(date.as_second()).ok()?.checked_sub(now_ms / 1_000)
+    })?;
+    Some(RETRY_AFTER_MAX.min(Duration::from_secs(seconds)))
+}
+
+/// The number of records that an OTLP server rejected in a successful response, and its reason.
+fn rejected_records(body: &[u8]) -> Option<(usize, String)> {
+    let response: Value = serde_json::from_slice(body).ok()?;
+    let partial = &response["partialSuccess"];
+    // Protobuf's JSON mapping allows 64-bit integers as strings and as numbers.
+    let count = &partial["rejectedLogRecords"];
+    let count = count.as_u64().or_else(|| count.as_str()?.parse().ok()).filter(|count| *count > 0)?;
+    let reason = partial["errorMessage"].as_str().unwrap_or("no reason given");
+    Some((count as usize, format!("rejected by the OTLP server: {reason}")))
+}
+
 /// Sends the messages, and counts those that were confirmed.
-pub async fn send(target: &Target, messages: &[Message], sent: &mut usize) -> Result<(), String> {
+pub async fn send(target: &Target, messages: &[Message], delivery: &mut Delivery) -> Result<(), String> {
     let host = target.address.host();
     let client = match target.fence {
         // A proxy would look the name up by itself.
         Some(_) => client(host).no_proxy().resolve_to_addrs(host, &dial::addresses(target).await?),
         None => client(host),
     };
-    let client = client.build().map_err(unanswered)?;
-    while *sent < messages.len() {
-        let (request, count) = request(client.post(target.address.url.clone()), target, &messages[*sent..]);
-        let answer = request.send().await.map_err(unanswered)?;
-        match answer.status() {
-            status if status.is_success() => *sent += count,
-            // OTLP says that such a request is not repeated. One old or long line must not hold up all that follow.
-            status if matches!(status.as_u16(), 400 | 413) && messages[*sent].topic == "log" => {
-                *sent += count;
-                return Err(format!("it answers {status}: {count} lines are left out"));
+    let (client, url) = (client.timeout(SINK_TIMEOUT).build().map_err(unanswered)?, endpoint(&target.address));
+    let (started, mut batch_max) = (Instant::now(), messages.len());
+    while delivery.done < messages.len() && (delivery.done == 0 || started.elapsed() < START_WINDOW) {
+        let batch = &messages[delivery.done..messages.len().min(delivery.done + batch_max)];
+        let (request, count) = request(client.post(url.clone()), target, batch);
+        let response = request.send().await.map_err(unanswered)?;
+        let reason = format!("the server returned {}", response.status());
+        match response.status() {
+            status if status.is_success() => {
+                delivery.done += count;
+                let body = body(response, ANSWER_BYTES_MAX).await.filter(|_| target.address.format == Format::Otlp);
+                if let Some((rejected, reason)) = body.as_deref().and_then(rejected_records) {
+                    delivery.record_drop(rejected.min(count), reason);
+                }
             }
-            status if status.is_redirection() => {
-                return Err(format!("it answers {status}, and no redirection is followed"));
+            StatusCode::PAYLOAD_TOO_LARGE if count > 1 => batch_max = count / 2,
+            // OTLP forbids retrying these. One old or long line must not hold up all that follow.
+            StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE if batch[0].topic == "log" => {
+                delivery.done += count;
+                delivery.record_drop(count, reason);
             }
-            status => return Err(format!("it answers {status}")),
+            status if status.is_redirection() => return Err(format!("{reason}; no redirection is followed")),
+            _ => {
+                let Some(delay) = retry_after(&response, target.now_ms) else { return Err(reason) };
+                delivery.retry_after = delay;
+                return Err(format!("{reason} with Retry-After {} s", delay.as_secs()));
+            }
         }
-        body(answer, ANSWER_BYTES_MAX).await;
     }
     Ok(())
 }
