@@ -103,16 +103,22 @@ fn named(tenant: Option<&String>, name: &str) -> String {
 }
 
 impl Row for Sink {
-    const COLUMNS: &'static [&'static str] = &["name", "address", "format", "gets", "state"];
+    const COLUMNS: &'static [&'static str] = &["name", "address", "format", "gets", "dropped", "state"];
     fn name(&self) -> String {
         self.name.clone()
     }
-    fn cells(&self, _: u64) -> Vec<String> {
+    fn cells(&self, now_ms: u64) -> Vec<String> {
         let topics = Topic::ALL.into_iter().filter(|(_, topic)| self.topics.contains(topic)).map(|(name, _)| name);
         let gets: Vec<&str> =
             topics.chain(self.kinds.iter().map(String::as_str)).chain(self.commands.then_some("(commands)")).collect();
-        let state = self.trouble.as_ref().map_or_else(|| "ok".to_owned(), |why| format!("failing: {why}"));
-        vec![named(self.tenant.as_ref(), &self.name), self.target.clone(), self.format.clone(), gets.join(", "), state]
+        let state = match (&self.trouble, &self.dropped) {
+            (Some(reason), _) => format!("failing: {reason}"),
+            (None, Some(drops)) => format!("last drop {}: {}", human::age(now_ms, drops.last_ms), drops.reason),
+            (None, None) => "ok".to_owned(),
+        };
+        let dropped = self.dropped.as_ref().map_or(0, |drops| drops.count).to_string();
+        let name = named(self.tenant.as_ref(), &self.name);
+        vec![name, self.target.clone(), self.format.clone(), gets.join(", "), dropped, state]
     }
 }
 
@@ -129,17 +135,18 @@ async fn test(session: &mut Session, name: &str) -> Result<()> {
     let path = at(session, &format!("sinks/{}/test", segment(name)));
     let asked: Sink = session.write(Method::POST, &path, &json!({})).await?;
     let (deadline, query) = (Instant::now() + session.global.timeout, whose(session));
+    let failed = |reason: String| {
+        CliError::new(Exit::Failed, format!("test of sink {name} failed: {}", reason.replace('\n', " ")))
+    };
     while !session.global.dry_run {
         let all = list_all::<Sink>(session, "/v1/sinks", &query).await?.items;
         match all
             .into_iter()
             .find(|it| (&it.name, &it.tenant) == (&asked.name, &asked.tenant) && it.revision >= asked.revision)
         {
+            Some(Sink { test_error: Some(reason), .. }) => return Err(failed(reason)),
             Some(sink) if sink.sent_to >= asked.revision => break,
-            Some(Sink { trouble: Some(why), .. }) => {
-                return Err(CliError::new(Exit::Failed, format!("sink {name} has not got the test: {why}"))
-                    .hint("the cluster keeps trying"));
-            }
+            Some(Sink { trouble: Some(reason), .. }) => return Err(failed(reason).hint("the cluster keeps trying")),
             _ if Instant::now() > deadline => {
                 return Err(CliError::new(Exit::Timeout, format!("sink {name} has not got the test yet")));
             }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use smartnode_api::backend::{Backend, Result};
 use smartnode_api::direct::{Direct, Method};
 use smartnode_api::failure::Failure;
-use smartnode_api::limits::{API_BODY_BYTES_MAX, API_REQUEST_TIMEOUT};
+use smartnode_api::limits::{API_BODY_BYTES_MAX, API_JSON_ALLOWANCE_BYTES, API_REQUEST_TIMEOUT};
 use smartnode_api::types::Problem;
 use smartnode_outward::target::Commands;
 
@@ -24,9 +24,13 @@ struct Request {
 }
 
 impl NodeBackend {
-    async fn carry_out_command(&self, id: Option<&str>, request: &[u8]) -> Result<Value> {
-        let read =
-            Some(request).filter(|it| it.len() <= API_BODY_BYTES_MAX).and_then(|it| serde_json::from_slice(it).ok());
+    async fn carry_out_command(&self, id: Option<&str>, request: std::result::Result<Vec<u8>, u64>) -> Result<Value> {
+        let request = request.map_err(|bytes| {
+            Failure::invalid("command", bytes, format!("{bytes} bytes exceed the limit of {API_BODY_BYTES_MAX} bytes"))
+        })?;
+        fabric::json::check_memory(&request, API_JSON_ALLOWANCE_BYTES)
+            .map_err(|error| Failure::new("too-large", format!("command: {error}")))?;
+        let read = serde_json::from_slice(&request).ok();
         let Request { token, method, path, body } =
             read.ok_or_else(|| Failure::invalid("command", "...", "JSON with token, method, path, and perhaps body"))?;
         let method: Method =
@@ -41,7 +45,11 @@ impl NodeBackend {
 
 #[async_trait]
 impl Commands for NodeBackend {
-    async fn answer(&self, id: Option<&str>, request: &[u8]) -> Vec<u8> {
+    fn request_bytes_max(&self) -> usize {
+        API_BODY_BYTES_MAX
+    }
+
+    async fn answer(&self, id: Option<&str>, request: std::result::Result<Vec<u8>, u64>) -> Vec<u8> {
         let answer = match self.carry_out_command(id, request).await {
             Ok(body) => json!({ "ok": true, "body": body }),
             Err(failure) => json!({ "ok": false, "problem": Problem::from(&failure) }),

@@ -2,17 +2,19 @@
 
 mod commands;
 mod messages;
+mod progress;
 pub mod sending;
 mod target;
 
 use async_trait::async_trait;
 use fabric::model::Name;
+use fabric::rpc::Refusal;
 use fabric::seams::draw;
 use raft_store::command::{self, Policy, PolicyAsk, PolicyKey, PolicyKind};
-use raft_store::state::{PolicyRecord, State};
+use raft_store::state::{PolicyRecord, SINK_HEALTH_LEVEL, State};
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
-use smartnode_api::types::{Alarm, Alarms, Mute, MuteAlarms, PutSink, Sink, Topic};
+use smartnode_api::types::{Alarm, Alarms, Mute, MuteAlarms, PutSink, Sink, SinkDrops, Topic};
 use smartnode_outward::address::{Address, Format};
 use smartnode_outward::forms::secret_text;
 use smartnode_tend::troubles::look::look;
@@ -50,9 +52,17 @@ fn view(key: &PolicyKey, sink: &command::Sink) -> Sink {
     }
 }
 
-fn shown(record: &PolicyRecord) -> Option<Sink> {
-    let trouble = record.trouble.clone().map(|(words, _)| words);
-    Some(Sink { sent_to: record.mark, trouble, revision: record.revision, ..view(&record.key, record.sink()?) })
+fn shown(state: &State, record: &PolicyRecord) -> Option<Sink> {
+    let health = &record.health;
+    let drops = || SinkDrops { count: health.dropped, last_ms: health.dropped_ms, reason: health.drop_reason.clone() };
+    Some(Sink {
+        sent_to: record.mark,
+        trouble: state.policy_error(record).map(|(reason, _)| reason),
+        dropped: (health.dropped > 0).then(drops),
+        test_error: health.test_error.clone(),
+        revision: record.revision,
+        ..view(&record.key, record.sink()?)
+    })
 }
 
 /// Checks the parts of a sink against each other.
@@ -103,8 +113,20 @@ fn is_in(state: &State, of: Option<&Name>, scope: Option<&Name>) -> bool {
 }
 
 impl NodeBackend {
+    fn check_tls_options(&self, address: &Address) -> Result<()> {
+        let invalid = |rule| Refusal::new("invalid", format!("invalid sink address: {rule}")).field("address", "...");
+        // An older leader would ignore the options.
+        if address.check_tls_options().map_err(invalid)?
+            && self.cluster.ledger.read(|state| state.settings.feature_level) < SINK_HEALTH_LEVEL
+        {
+            let message = "tls= and fingerprint= require version 0.5 on all nodes";
+            return Err(Failure::new(fabric::codes::FEATURE_LEVEL, message).hint("smartnode node list"));
+        }
+        Ok(())
+    }
+
     fn known_sink(&self, key: &PolicyKey) -> Option<Sink> {
-        self.cluster.ledger.read(|state| shown(state.policies.get(key)?))
+        self.cluster.ledger.read(|state| shown(state, state.policies.get(key)?))
     }
 }
 
@@ -117,7 +139,7 @@ impl SinkBackend for NodeBackend {
             let own =
                 state.policies_of(PolicyKind::Sink).filter(|it| tenant.is_none() || it.key.tenant.as_ref() == tenant);
             let key = |sink: &Sink| format!("{}/{}", sink.tenant.as_deref().unwrap_or_default(), sink.name);
-            own.filter_map(|record| shown(record)).map(|sink| (key(&sink), sink)).collect()
+            own.filter_map(|record| shown(state, record)).map(|sink| (key(&sink), sink)).collect()
         });
         all.sort_by(|a, b| a.0.cmp(&b.0));
         Ok(self.page(query, all.into_iter()))
@@ -126,6 +148,7 @@ impl SinkBackend for NodeBackend {
     async fn put_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name, asked: PutSink) -> Result<Sink> {
         let address = Address::parse(&asked.address, asked.format.as_deref());
         let address = address.map_err(|rule| Failure::invalid("address", "...", rule))?;
+        self.check_tls_options(&address)?;
         let is_by_tenant = matches!(write.caller.rights, Rights::Tenant(_));
         check(&asked, address.format, tenant.is_some(), is_by_tenant)?;
         if tenant.is_some_and(|tenant| is_by_tenant && !self.fence(tenant)(address.host())) {
@@ -155,7 +178,12 @@ impl SinkBackend for NodeBackend {
     async fn test_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name) -> Result<Sink> {
         let key = PolicyKey::new(PolicyKind::Sink, tenant, name.as_str());
         let revision = self.ask_policy(write, PolicyAsk::Test(key.clone())).await?;
-        Ok(Sink { revision, trouble: None, ..self.known_sink(&key).ok_or_else(|| Failure::not_found("sink", name))? })
+        Ok(Sink {
+            revision,
+            trouble: None,
+            test_error: None,
+            ..self.known_sink(&key).ok_or_else(|| Failure::not_found("sink", name))?
+        })
     }
 
     async fn delete_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name) -> Result<()> {

@@ -9,12 +9,13 @@ use fabric::human;
 use fabric::model::{Name, RaftRole};
 use fabric::rpc::BoxFuture;
 use futures_util::future::join_all;
-use raft_store::command::{Command, PolicyAsk, PolicyKey, PolicyKind, Standing, Topic};
+use raft_store::command::{PolicyKey, PolicyKind, Topic};
 use raft_store::state::PolicyRecord;
 use smartnode_api::backend::{Caller, Rights};
 use smartnode_api::redact::Redaction;
 use smartnode_api::types::TroubleKind;
 use smartnode_member::cluster::pause;
+use smartnode_outward::Delivery;
 use smartnode_outward::forms::Message;
 use smartnode_storage::logs::tenant_of;
 use smartnode_storage::stream::blocking;
@@ -25,6 +26,7 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::messages::{notice, of_log, unsent};
+use super::progress::{self, Progress, Source};
 use super::target::about;
 use crate::NodeBackend;
 
@@ -38,23 +40,20 @@ const AGAIN: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
 const BATCH_MAX: usize = 256;
 /// The cursor of a sink that got none of so many entries is noted all the same, so that the ledger can drop them.
 const SKIPPED_MAX: usize = 1_000;
-/// Sinks in one entry.
-const NOTED_MAX: usize = 128;
 /// A voter tells by itself after so long without a leader.
 const CUT_OFF: Duration = Duration::from_secs(15);
 
-type Work = fn(NodeBackend, Arc<PolicyRecord>, watch::Sender<Standing>) -> BoxFuture<()>;
+type Work = fn(NodeBackend, Arc<PolicyRecord>, watch::Sender<Progress>) -> BoxFuture<()>;
 
 /// A task for each of some sinks.
 #[derive(Default)]
-struct Tasks(BTreeMap<PolicyKey, (watch::Receiver<Standing>, AbortOnDropHandle<()>)>);
-
-fn standing(record: &PolicyRecord) -> Standing {
-    let trouble = record.trouble.clone().map(|(words, _)| words);
-    Standing { key: record.key.clone(), revision: record.revision, mark: record.mark, trouble }
-}
+struct Tasks(BTreeMap<PolicyKey, (watch::Sender<Progress>, AbortOnDropHandle<()>)>);
 
 impl Tasks {
+    fn progress(&self) -> Vec<(&PolicyKey, &watch::Sender<Progress>)> {
+        self.0.iter().map(|(key, (progress, _))| (key, progress)).collect()
+    }
+
     /// Ends the tasks of sinks that have changed or are not wanted, and starts those that are missing.
     fn keep<'a>(&mut self, backend: &NodeBackend, wanted: impl Iterator<Item = &'a Arc<PolicyRecord>>, work: Work) {
         let mut before = std::mem::take(&mut self.0);
@@ -63,8 +62,11 @@ impl Tasks {
                 .remove(&record.key)
                 .filter(|(it, task)| it.borrow().revision == record.revision && !task.is_finished());
             let task = goes_on.unwrap_or_else(|| {
-                let (tell, told) = watch::channel(standing(record));
-                (told, AbortOnDropHandle::new(tokio::spawn(work(backend.clone(), record.clone(), tell))))
+                let progress = watch::Sender::new(Progress::of(record));
+                (
+                    progress.clone(),
+                    AbortOnDropHandle::new(tokio::spawn(work(backend.clone(), record.clone(), progress))),
+                )
             });
             self.0.insert(record.key.clone(), task);
         }
@@ -75,28 +77,30 @@ fn gets(record: &PolicyRecord, topic: Topic) -> bool {
     record.sink().is_some_and(|sink| sink.topics.contains(&topic))
 }
 
-/// Sends all messages, however long that takes. After each attempt it tells how many are sent, and what has failed.
+/// Sends all messages, however long that takes. `report` receives the total done so far and each attempt's outcome.
 async fn deliver(
     backend: &NodeBackend,
     record: &PolicyRecord,
     messages: &[Message],
-    mut tell: impl FnMut(usize, Option<String>),
+    mut report: impl FnMut(usize, &Delivery),
 ) {
-    let (mut sent, mut again) = (0, AGAIN[0]);
-    while sent < messages.len() {
-        let (count, why) = backend.post(record, &messages[sent..messages.len().min(sent + BATCH_MAX)]).await;
-        let has_failed = why.is_some();
-        sent += count;
-        again = if count > 0 { AGAIN[0] } else { again };
-        tell(sent, why);
-        if has_failed {
-            sleep(again).await;
-            again = AGAIN[1].min(again * 2);
+    let (mut done, mut backoff) = (0, AGAIN[0]);
+    while done < messages.len() {
+        let batch = &messages[done..messages.len().min(done + BATCH_MAX)];
+        // A test is sent alone, so that a drop can be attributed to it.
+        let length = batch.iter().position(Message::is_test).map_or(batch.len(), |at| at.max(1));
+        let delivery = backend.post(record, &batch[..length]).await;
+        done += delivery.done;
+        backoff = if delivery.done > 0 { AGAIN[0] } else { backoff };
+        report(done, &delivery);
+        if delivery.error.is_some() {
+            sleep(backoff.max(delivery.retry_after)).await;
+            backoff = AGAIN[1].min(backoff * 2);
         }
     }
 }
 
-async fn send_ledger(backend: NodeBackend, record: Arc<PolicyRecord>, tell: watch::Sender<Standing>) {
+async fn send_ledger(backend: NodeBackend, record: Arc<PolicyRecord>, progress: watch::Sender<Progress>) {
     let ledger = &backend.cluster.ledger;
     let (mut changed, mut cursor, mut skipped) = (ledger.changed(), record.mark, 0);
     let reader = record.key.tenant.clone().map(|tenant| Caller::new(String::new(), Rights::Tenant(tenant)));
@@ -107,13 +111,20 @@ async fn send_ledger(backend: NodeBackend, record: Arc<PolicyRecord>, tell: watc
         let found = ledger.read(|state| unsent(state, &record, (epoch, cursor), redaction.as_ref()));
         let (indexes, messages): (Vec<u64>, Vec<Message>) = found.messages.into_iter().unzip();
         let mark = |sent: usize| indexes.get(sent).map_or(found.read_to, |next| next - 1);
-        deliver(&backend, &record, &messages, |sent, why| {
-            tell.send_modify(|it| (it.mark, it.trouble) = (mark(sent), why))
+        let is_latest_test = |at: usize| indexes[at] == record.revision && messages[at].is_test();
+        deliver(&backend, &record, &messages, |done, delivery| {
+            progress.send_modify(|progress| {
+                progress.record(Source::Ledger, delivery);
+                progress.mark = mark(done);
+                if delivery.dropped > 0 && is_latest_test(done - 1) {
+                    progress.test_error = Some(delivery.drop_reason.clone());
+                }
+            })
         })
         .await;
         (cursor, skipped) = (found.read_to, if messages.is_empty() { skipped + found.entries } else { 0 });
         if skipped >= SKIPPED_MAX {
-            tell.send_modify(|it| it.mark = cursor);
+            progress.send_modify(|it| it.mark = cursor);
             skipped = 0;
         }
         if ledger.read(|state| state.settings.index) <= cursor && changed.changed().await.is_err() {
@@ -123,7 +134,7 @@ async fn send_ledger(backend: NodeBackend, record: Arc<PolicyRecord>, tell: watc
     }
 }
 
-async fn take_commands(backend: NodeBackend, record: Arc<PolicyRecord>, _: watch::Sender<Standing>) {
+async fn take_commands(backend: NodeBackend, record: Arc<PolicyRecord>, _: watch::Sender<Progress>) {
     let mut told = String::new();
     loop {
         let why = match backend.target(&record) {
@@ -144,9 +155,9 @@ fn note_of(record: &PolicyRecord) -> String {
 }
 
 /// Sends the lines for which this node is the first keeper. Its places in them are noted on its own disk.
-async fn send_logs(backend: NodeBackend, record: Arc<PolicyRecord>, _: watch::Sender<Standing>) {
+async fn send_logs(backend: NodeBackend, record: Arc<PolicyRecord>, progress: watch::Sender<Progress>) {
     let Some(store) = backend.hosting.logs.store.get().cloned() else { return std::future::pending().await };
-    let (note, mut told) = (note_of(&record), None);
+    let note = note_of(&record);
     let mut places = store.noted(&note);
     let is_its = |(tenant, made_ms): &(Name, u64)| {
         backend.cluster.ledger.read(|state| {
@@ -164,18 +175,20 @@ async fn send_logs(backend: NodeBackend, record: Arc<PolicyRecord>, _: watch::Se
             let Ok(Some((chunks, end))) = blocking(move || store.after(&of, place)).await else { continue };
             let lines: Vec<Message> =
                 chunks.iter().filter(|chunk| chunk.forwards).flat_map(|chunk| of_log(&tenant, chunk)).collect();
-            let tell = |_, why: Option<String>| {
-                if why.is_some() && why != told {
-                    tracing::warn!(sink = record.key.name, reason = why, "logs wait for their sink");
+            let report = |_, delivery: &Delivery| {
+                if delivery.error.is_some() && delivery.error != progress.borrow().log_error {
+                    tracing::warn!(sink = record.key.name, reason = delivery.error, "failed to send logs; retrying");
                 }
-                told = why;
+                progress.send_modify(|progress| progress.record(Source::Logs, delivery));
             };
-            deliver(&backend, &record, &lines, tell).await;
+            deliver(&backend, &record, &lines, report).await;
             places.insert(owner, end);
         }
         if places == before {
             sleep(2 * LOOK).await;
         } else {
+            // The saved position must not pass dropped lines before the ledger has counted them.
+            let _ = progress.subscribe().wait_for(|progress| progress.dropped == 0).await;
             store.note(&note, &places);
         }
     }
@@ -197,15 +210,8 @@ pub async fn run(backend: NodeBackend) {
             store.keep_notes(|name| !name.starts_with("sink.") || notes.iter().any(|note| note == name));
             noted = Some(notes);
         }
-        let now = |record: &Arc<PolicyRecord>| {
-            Some(of_ledger.0.get(&record.key)?.0.borrow().clone()).filter(|now| *now != standing(record))
-        };
-        let news: Vec<Standing> = led.iter().filter_map(now).collect();
-        for some in news.chunks(NOTED_MAX) {
-            if cluster.submit(Command::Policy(Box::new(PolicyAsk::Note(some.to_vec())))).await.is_err() {
-                break;
-            }
-        }
+        progress::save(cluster, Source::Ledger, &of_ledger.progress()).await;
+        progress::save(cluster, Source::Logs, &of_logs.progress()).await;
     }
 }
 
@@ -213,6 +219,8 @@ pub async fn run(backend: NodeBackend) {
 pub async fn watch_leader(backend: NodeBackend) {
     let cluster = &backend.cluster;
     let (mut told, mut since_ms) = (BTreeMap::<PolicyKey, u64>::new(), None);
+    let mut retry_at_ms = BTreeMap::<PolicyKey, u64>::new();
+    let uptime_ms = || cluster.started.elapsed().as_millis() as u64;
     while pause(cluster, 2 * LOOK).await {
         let unheard = cluster.ledger.staleness().unwrap_or_else(|| cluster.started.elapsed());
         let is_cut_off = unheard > CUT_OFF && cluster.ledger.status().voters.contains(&cluster.me);
@@ -236,7 +244,9 @@ pub async fn watch_leader(backend: NodeBackend) {
             (sinks.cloned().collect(), muted_until(state, &trouble, now_ms).is_some())
         });
         told.retain(|key, _| sinks.iter().any(|sink| sink.key == *key));
+        retry_at_ms.retain(|_, at_ms| *at_ms > uptime_ms());
         let news = sinks.iter().filter_map(|sink| match (since_ms, told.get(&sink.key)) {
+            _ if retry_at_ms.contains_key(&sink.key) => None,
             (Some(since_ms), None) if !is_muted => Some((sink, since_ms, "unwell", "not well")),
             (None, Some(since_ms)) => Some((sink, *since_ms, "well-again", "over")),
             _ => None,
@@ -246,11 +256,16 @@ pub async fn watch_leader(backend: NodeBackend) {
             let id = format!("{}-{since_ms:x}-{kind}", cluster.me.short());
             let (sink, message) =
                 (sink.clone(), notice(id, now_ms, kind, &trouble.name, format!("{word}: {}", trouble.reason)));
-            async move { (backend.post(&sink, &[message]).await.0 > 0).then(|| (sink.key.clone(), since_ms)) }
+            async move { (sink.key.clone(), since_ms, backend.post(&sink, &[message]).await) }
         };
         let attempts: Vec<_> = news.map(tell).collect();
-        for (key, since_ms) in join_all(attempts).await.into_iter().flatten() {
-            if told.remove(&key).is_none() {
+        for (key, since_ms, delivery) in join_all(attempts).await {
+            if delivery.dropped > 0 {
+                progress::log_drop(&key, delivery.dropped as u64, &delivery.drop_reason);
+            }
+            if delivery.done == 0 {
+                retry_at_ms.insert(key, uptime_ms() + delivery.retry_after.as_millis() as u64);
+            } else if told.remove(&key).is_none() {
                 told.insert(key, since_ms);
             }
         }

@@ -8,6 +8,7 @@ use raft_store::command::PolicyKey;
 use raft_store::state::PolicyRecord;
 use smartnode_api::backend::Result;
 use smartnode_machines::secrets::policies;
+use smartnode_outward::Delivery;
 use smartnode_outward::address::Address;
 use smartnode_outward::forms::Message;
 use smartnode_outward::target::{Fence, Target};
@@ -16,7 +17,7 @@ use crate::NodeBackend;
 
 /// Identifies a sink in texts.
 pub fn about(key: &PolicyKey) -> String {
-    format!("sink {}/{}", key.tenant.as_ref().map_or("", |tenant| tenant.as_str()), key.name)
+    raft_store::state::encryption::sink_label(key)
 }
 
 impl NodeBackend {
@@ -51,10 +52,10 @@ impl NodeBackend {
     }
 
     /// One attempt: how many messages the sink has confirmed, and why not more.
-    pub(super) async fn post(&self, record: &PolicyRecord, messages: &[Message]) -> (usize, Option<String>) {
+    pub(super) async fn post(&self, record: &PolicyRecord, messages: &[Message]) -> Delivery {
         match self.target(record) {
             Ok(target) => self.post.send(&target, messages).await,
-            Err(why) => (0, Some(why)),
+            Err(why) => Delivery { error: Some(why), ..Delivery::default() },
         }
     }
 }

@@ -1,0 +1,101 @@
+//! Saves the progress of sink tasks in the ledger: cursors, errors and dropped messages.
+
+use raft_store::command::{Command, PolicyAsk, PolicyKey, SinkEvent, SinkReport, Standing};
+use raft_store::state::{PolicyRecord, SINK_HEALTH_LEVEL};
+use smartnode_member::cluster::Cluster;
+use smartnode_outward::Delivery;
+use tokio::sync::watch;
+
+/// Sinks per ledger entry.
+const BATCH_MAX: usize = 128;
+
+/// The origin of a task's messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Source {
+    Ledger,
+    Logs,
+}
+
+/// The state of one sink task.
+#[derive(Clone, Default)]
+pub struct Progress {
+    /// The sink's revision when the task started.
+    pub revision: u64,
+    /// The ledger index up to which all messages are done.
+    pub mark: u64,
+    /// Dropped messages that the ledger has not counted yet.
+    pub dropped: u64,
+    pub test_error: Option<String>,
+    pub log_error: Option<String>,
+    ledger_error: Option<String>,
+    drop_reason: String,
+}
+
+impl Progress {
+    pub fn of(record: &PolicyRecord) -> Self {
+        let ledger_error = record.trouble.clone().map(|(reason, _)| reason);
+        Progress { revision: record.revision, mark: record.mark, ledger_error, ..Progress::default() }
+    }
+
+    pub fn record(&mut self, source: Source, delivery: &Delivery) {
+        match source {
+            Source::Ledger => self.ledger_error.clone_from(&delivery.error),
+            Source::Logs => self.log_error.clone_from(&delivery.error),
+        }
+        if delivery.dropped > 0 {
+            self.dropped += delivery.dropped as u64;
+            self.drop_reason.clone_from(&delivery.drop_reason);
+        }
+    }
+
+    /// The cursor and error of a ledger task, if they differ from the saved ones.
+    fn standing(&self, record: &PolicyRecord) -> Option<Standing> {
+        let (saved, trouble) = (Progress::of(record), self.ledger_error.clone());
+        let has_changed = (self.mark, &trouble) != (saved.mark, &saved.ledger_error);
+        has_changed.then(|| Standing { key: record.key.clone(), revision: self.revision, mark: self.mark, trouble })
+    }
+}
+
+pub fn log_drop(key: &PolicyKey, count: u64, reason: &str) {
+    let tenant = key.tenant.as_ref().map(|tenant| tenant.as_str());
+    tracing::warn!(sink = key.name, tenant, count, reason, "dropped messages that a sink rejected");
+}
+
+/// Saves all changes. Drops are saved before the cursor that passes them. After a failure, the next call retries.
+pub async fn save(cluster: &Cluster, source: Source, tasks: &[(&PolicyKey, &watch::Sender<Progress>)]) {
+    let submit = |ask| cluster.submit(Command::Policy(Box::new(ask)));
+    for batch in tasks.chunks(BATCH_MAX) {
+        let (mut reports, mut standings, mut drops) = (Vec::new(), Vec::new(), Vec::new());
+        let level = cluster.ledger.read(|state| {
+            for &(key, task) in batch {
+                let progress = task.borrow().clone();
+                let revision = progress.revision;
+                let Some(record) = state.policies.get(key).filter(|it| it.revision == revision) else { continue };
+                let mut report = |event| reports.push(SinkReport { key: key.clone(), revision, event });
+                if source == Source::Ledger {
+                    standings.extend(progress.standing(record));
+                } else if state.changes_log_error(record, cluster.me, progress.log_error.as_deref()) {
+                    report(SinkEvent::LogError(progress.log_error));
+                }
+                if let Some(reason) = progress.test_error.filter(|_| record.health.test_error.is_none()) {
+                    report(SinkEvent::TestDropped(reason));
+                }
+                if progress.dropped > 0 {
+                    report(SinkEvent::Dropped { count: progress.dropped, reason: progress.drop_reason.clone() });
+                    drops.push((key, task, progress.dropped, progress.drop_reason));
+                }
+            }
+            state.settings.feature_level
+        });
+        if level >= SINK_HEALTH_LEVEL && !reports.is_empty() && submit(PolicyAsk::Report(reports)).await.is_err() {
+            return;
+        }
+        for (key, task, count, reason) in drops {
+            log_drop(key, count, &reason);
+            task.send_modify(|progress| progress.dropped -= count);
+        }
+        if !standings.is_empty() && submit(PolicyAsk::Note(standings)).await.is_err() {
+            return;
+        }
+    }
+}
