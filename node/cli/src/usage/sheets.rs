@@ -2,6 +2,7 @@
 
 use fabric::model::{month_text, next_month, parse_month};
 use smartnode_api::types::{UsageLine, UsageReport, money};
+use smartnode_settings::error::{CliError, Exit, Result};
 
 use crate::output;
 
@@ -45,10 +46,17 @@ pub fn csv(report: &UsageReport) -> String {
 }
 
 /// The same with the mandatory columns of FOCUS, and those about resources and prices.
-pub fn focus(report: &UsageReport) -> String {
+///
+/// # Errors
+/// If the month has no prices, because FOCUS requires a real currency.
+pub fn focus(report: &UsageReport) -> Result<String> {
+    if report.prices.is_none() {
+        let error = CliError::new(Exit::Conflict, format!("-o focus requires prices, and {} has none", report.month));
+        return Err(error.hint("use -o csv, or set prices: smartnode price set cpu-reserved=0.012EUR"));
+    }
     let month = parse_month(&report.month).unwrap_or_default();
     let [start, end] = [month, next_month(month)].map(|month| format!("{}-01T00:00:00Z", month_text(month)));
-    sheet(report, |line| {
+    Ok(sheet(report, |line| {
         let (cost, quantity, own) = (money(line.cost_micros), format!("{:.9}", line.quantity), str::to_owned);
         let (category, service) = match line.meter.as_str() {
             "disk" | "copies" => ("Storage", "Volumes"),
@@ -59,8 +67,7 @@ pub fn focus(report: &UsageReport) -> String {
             ("BilledCost", cost.clone()),
             ("BillingAccountId", line.tenant.clone()),
             ("BillingAccountName", line.tenant.clone()),
-            // The code of ISO 4217 for no currency.
-            ("BillingCurrency", own(if report.prices.is_some() { currency(report) } else { "XXX" })),
+            ("BillingCurrency", own(currency(report))),
             ("BillingPeriodEnd", end.clone()),
             ("BillingPeriodStart", start.clone()),
             ("ChargeCategory", own("Usage")),
@@ -86,8 +93,12 @@ pub fn focus(report: &UsageReport) -> String {
             ("ServiceCategory", own(category)),
             ("ServiceName", own(service)),
             ("SkuId", line.meter.clone()),
+            ("SkuMeter", line.meter.clone()),
+            ("SkuPriceDetails", String::new()),
+            // A meter has one price at a time, and the id stays the same when the amount changes.
+            ("SkuPriceId", format!("{}-list", line.meter)),
         ]
-    })
+    }))
 }
 
 /// Money in hundredths, as on a bill.
@@ -160,9 +171,10 @@ mod tests {
             csv(&report).lines().nth(1),
             Some(r#"2026-12,'@acme,,"'=HYPERLINK(""x"",1)",,0.000000000,,0.00,0.0015,"#)
         );
-        assert!(
-            focus(&report).contains("\r\n0.0015,'@acme,'@acme,XXX,2027-01-01T00:00:00Z,2026-12-01T00:00:00Z,Usage,")
-        );
+        assert_eq!(focus(&report).unwrap_err().exit, Exit::Conflict);
+        let prices = Some(smartnode_api::types::Prices { currency: "EUR".into(), ..Default::default() });
+        let sheet = focus(&UsageReport { prices, ..report }).unwrap();
+        assert!(sheet.contains(",SkuPriceId\r\n0.0015,'@acme,'@acme,EUR,2027-01-01T00:00:00Z,2026-12-01T00:00:00Z,"));
         assert_eq!([4_999, 5_000, 12_344_999].map(rounded), ["0.00", "0.01", "12.34"]);
     }
 }
