@@ -1,29 +1,32 @@
 //! The typed client of the admin API, for the command line, `demo` and tests.
 //!
-//! One connection is kept and made anew when it broke. A write carries an idempotency key, so it is repeated once when
-//! its answer was lost; a read is repeated likewise.
+//! One connection is kept, and reopened when it breaks. A read whose response was lost is repeated once, at any address. A write
+//! is repeated once with its idempotency key, and only at the same address.
 
+mod address;
+mod cluster_cas;
+mod dial;
+mod failover;
+#[cfg(test)]
+mod failover_tests;
+mod proxy;
 mod trust;
 
-use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, UPGRADE};
-use axum::http::{HeaderName, HeaderValue, Method, Request, Response};
+use axum::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use fabric::identity::Trust;
 use fabric::seams::real::KernelEntropy;
 use fabric::seams::{Entropy, draw};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{self, SendRequest};
+use hyper::client::conn::http1::SendRequest;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use thiserror::Error;
-use tokio::net::{TcpStream, UnixStream};
 
 use self::trust::Tls;
 use super::backend::Duplex;
@@ -31,81 +34,11 @@ use super::extract::IDEMPOTENCY_KEY;
 use super::failure::Failure;
 use super::handlers::streams::UPGRADE_PROTOCOL;
 use super::types::Problem;
-use crate::limits::{
-    API_IMPORT_TIMEOUT, CLIENT_ANSWER_BYTES_MAX, CLIENT_CONNECT_TIMEOUT, CLIENT_LINE_BYTES_MAX, CLIENT_TIMEOUT,
-};
+use crate::limits::{API_IMPORT_TIMEOUT, CLIENT_ANSWER_BYTES_MAX, CLIENT_LINE_BYTES_MAX, CLIENT_TIMEOUT};
 
+pub use self::address::{ADMIN_PORT, Address, AddressError};
+pub use self::failover::merge_failures;
 pub use self::trust::ca_with_fingerprint;
-
-/// Port of the admin API (TCP).
-pub const ADMIN_PORT: u16 = 7421;
-
-/// The address of an admin port.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Address {
-    /// A unix socket.
-    Unix(PathBuf),
-    /// `host:port`.
-    Tcp(String),
-    /// `host:port`, with TLS.
-    Tls(String),
-}
-
-/// A text that is no address of an admin port.
-#[derive(Debug, Error, Clone, PartialEq, Eq)]
-#[error("{0} is no admin port: write it as unix:/path/of/admin.sock, http://127.0.0.1:7421 or https://10.0.0.1:7421")]
-pub struct AddressError(String);
-
-impl FromStr for Address {
-    type Err = AddressError;
-    fn from_str(text: &str) -> Result<Self, AddressError> {
-        // The text may be a secret, if somebody has put a password or a token into it.
-        let is_secret = text.contains('@') || fabric::token::is_in(text);
-        let shown: String = text.chars().take(120).collect();
-        let refused = || AddressError(if is_secret { "this".to_owned() } else { format!("{shown:?}") });
-        let text = text.trim();
-        let path = text.strip_prefix("unix:").map(|path| path.strip_prefix("//").unwrap_or(path));
-        if path.is_some() || text.starts_with('/') {
-            let path = path.unwrap_or(text);
-            return if path.starts_with('/') { Ok(Address::Unix(path.into())) } else { Err(refused()) };
-        }
-        let (scheme, authority) = text.split_once("://").unwrap_or(("", text));
-        let authority = authority.trim_end_matches('/');
-        let uri: axum::http::uri::Authority = authority.parse().map_err(|_| refused())?;
-        let authority = match uri.port_u16() {
-            _ if authority.contains('@') || uri.host().is_empty() => return Err(refused()),
-            Some(_) => authority.to_owned(),
-            // Without a scheme the port is required: a bare word may be anything.
-            None if scheme.is_empty() || authority.ends_with(':') => return Err(refused()),
-            None => format!("{authority}:{ADMIN_PORT}"),
-        };
-        match scheme {
-            "http" => Ok(Address::Tcp(authority)),
-            "https" => Ok(Address::Tls(authority)),
-            // The port speaks plain HTTP on loopback addresses, and TLS on others.
-            "" if is_loopback(uri.host()) => Ok(Address::Tcp(authority)),
-            "" => Ok(Address::Tls(authority)),
-            _ => Err(refused()),
-        }
-    }
-}
-
-impl std::fmt::Display for Address {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Address::Unix(path) => write!(f, "unix:{}", path.display()),
-            Address::Tcp(authority) => write!(f, "http://{authority}"),
-            Address::Tls(authority) => write!(f, "https://{authority}"),
-        }
-    }
-}
-
-/// Whether a host, as it stands in a URL, is the one that asks.
-fn is_loopback(host: &str) -> bool {
-    // `127.1` is an address, too, and `127.example.org` is none.
-    let is_v4 = host.starts_with("127.") && host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    is_v4 || host == "[::1]" || host.eq_ignore_ascii_case("localhost")
-}
 
 /// Whether a token is a service's. A service asks the gateway of its own network, which is on the same host and has no TLS. Only
 /// tokens of services have dots.
@@ -113,18 +46,11 @@ fn is_of_service(token: &str) -> bool {
     token.contains('.')
 }
 
-impl Address {
-    /// Whether others could read on the way what a client sends: plain HTTP to another host.
-    pub fn is_open(&self) -> bool {
-        let Address::Tcp(authority) = self else { return false };
-        !is_loopback(authority.rsplit_once(':').map_or(authority.as_str(), |(host, _)| host))
-    }
-}
-
-/// A client of one node.
+/// A client of one node at a time.
 #[derive(Debug)]
 pub struct Client {
-    address: Address,
+    /// The address in use, then its fallbacks.
+    addresses: Vec<Address>,
     token: Option<String>,
     tls: Option<Tls>,
     connection: Option<SendRequest<Body>>,
@@ -153,13 +79,36 @@ pub struct Lines {
 impl Client {
     /// A client; nothing is connected yet.
     pub fn new(address: Address, token: Option<String>) -> Self {
-        Client { address, token, tls: None, connection: None, timeout: CLIENT_TIMEOUT, idempotency_key: None }
+        let addresses = vec![address];
+        Client { addresses, token, tls: None, connection: None, timeout: CLIENT_TIMEOUT, idempotency_key: None }
+    }
+
+    /// Adds other addresses of the same cluster to fail over to.
+    pub fn with_fallbacks(mut self, fallbacks: Vec<Address>) -> Self {
+        self.addresses.extend(fallbacks);
+        self
+    }
+
+    /// Connects to the first address at which a node is ready. No token is sent.
+    ///
+    /// # Errors
+    /// When no trusted node responds at any address.
+    pub async fn select_address(&mut self) -> Result<(), Failure> {
+        let selected = failover::select(&self.addresses, self.tls.as_ref()).await?;
+        self.addresses.swap(0, selected.index);
+        self.connection = Some(selected.connection);
+        Ok(())
     }
 
     /// Sets the CAs that the client trusts: at an https address it accepts only nodes with a certificate of one of
     /// them.
-    pub fn trusting(mut self, cas: Trust) -> Self {
-        self.tls = Some(Tls::of_cluster(cas));
+    pub fn trusting(self, cas: Trust) -> Self {
+        self.trusting_with(cas, Box::new(|_| {}))
+    }
+
+    /// Like [`Client::trusting`], and calls `on_change` when the client learns of a CA rotation.
+    pub fn trusting_with(mut self, cas: Trust, on_change: cluster_cas::OnCaChange) -> Self {
+        self.tls = Some(Tls::of_cluster(cas, on_change));
         self
     }
 
@@ -174,12 +123,17 @@ impl Client {
 
     /// Another client of the same node.
     pub fn another(&self) -> Self {
-        Client { timeout: self.timeout, tls: self.tls.clone(), ..Client::new(self.address.clone(), self.token.clone()) }
+        Client { addresses: self.addresses.clone(), ..self.without_fallbacks() }
+    }
+
+    fn without_fallbacks(&self) -> Self {
+        let client = Client::new(self.address().clone(), self.token.clone());
+        Client { timeout: self.timeout, tls: self.tls.clone(), ..client }
     }
 
     /// The address of the node.
     pub fn address(&self) -> &Address {
-        &self.address
+        &self.addresses[0]
     }
 
     /// Whether the node proves itself by the cluster's own CA, whose kind of key browsers do not accept.
@@ -192,10 +146,10 @@ impl Client {
     /// # Errors
     /// When no trusted node answers in time.
     pub async fn tunnel(&self) -> std::io::Result<Duplex> {
-        let (Address::Tls(authority), Some(tls)) = (&self.address, &self.tls) else {
+        let (Address::Tls(_), Some(tls)) = (self.address(), &self.tls) else {
             return Err(std::io::Error::other("this address has no TLS"));
         };
-        Ok(Box::new(tokio::time::timeout(CLIENT_CONNECT_TIMEOUT, tls.connect(authority)).await??))
+        Ok(Box::new(dial::encrypted(self.address(), tls).await.map_err(std::io::Error::other)?))
     }
 
     /// Asks for JSON.
@@ -353,26 +307,33 @@ impl Client {
 
     /// Sends a request and reads the whole answer. If the connection breaks before that, the request is sent once more.
     async fn answer(&mut self, ask: ClientRequest) -> Result<(u16, Bytes), Failure> {
-        let kept = self.connection.is_some();
-        let first = self.once(ask.clone()).await;
-        match first {
-            Err(failure) if failure.refusal.code == LOST => {
-                tracing::debug!(kept, "the answer was lost with its connection: asking again");
-                self.once(ask).await
-            }
-            other => other,
+        let is_read = ask.method == Method::GET;
+        let failure = match self.once(ask.clone()).await {
+            Ok((status, body)) if status.is_success() => return Ok((status.as_u16(), body)),
+            Ok((status, body)) if is_read => failure_of(status, &body),
+            // After a 502, a load balancer would send the repeated write to another node.
+            Ok((status, body)) => return Err(failure_of(status, &body)),
+            Err(failure) => failure,
+        };
+        if failure.refusal.code != LOST {
+            return Err(failure);
         }
+        tracing::debug!("lost the response; retrying the request");
+        self.connection = None;
+        let (status, body) = match is_read {
+            true => self.once(ask).await?,
+            // The first error is the one that says that the write may have been applied.
+            false => self.without_fallbacks().once(ask).await.map_err(|_| failure)?,
+        };
+        if status.is_success() { Ok((status.as_u16(), body)) } else { Err(failure_of(status, &body)) }
     }
 
-    async fn once(&mut self, ask: ClientRequest) -> Result<(u16, Bytes), Failure> {
+    async fn once(&mut self, ask: ClientRequest) -> Result<(StatusCode, Bytes), Failure> {
         let response = self.within(self.timeout, ask).await?;
         let status = response.status();
-        if !status.is_success() {
-            return Err(refused(response).await);
-        }
         let collected = Limited::new(response.into_body(), CLIENT_ANSWER_BYTES_MAX).collect();
         match tokio::time::timeout(self.timeout, collected).await {
-            Ok(Ok(body)) => Ok((status.as_u16(), body.to_bytes())),
+            Ok(Ok(body)) => Ok((status, body.to_bytes())),
             Ok(Err(error)) => Err(lost(&error.to_string())),
             Err(_) => Err(Failure::timeout("the answer did not end", self.timeout)),
         }
@@ -392,18 +353,17 @@ impl Client {
 
     /// Sends a request. A `stream` takes the place of its own body.
     async fn request(&mut self, ask: ClientRequest, stream: Option<Body>) -> Result<Response<Incoming>, Failure> {
-        if self.token.as_ref().is_some_and(|token| !is_of_service(token)) && self.address.is_open() {
-            let words = format!("{} has no TLS: others could read the token on the way", self.address);
+        if self.token.as_ref().is_some_and(|token| !is_of_service(token))
+            && let Some(open) = self.addresses.iter().find(|address| address.is_open())
+        {
+            let words = format!("{open} has no TLS: others could read the token on the way");
             return Err(Failure::new("tls-required", words).hint("ask https:// instead"));
         }
-        let host: &str = match &self.address {
-            // A proxy that serves several sites chooses by this name.
-            Address::Tls(authority) if self.tls.as_ref().is_none_or(Tls::is_by_name) => authority,
-            Address::Tcp(authority) => authority,
-            // The node has proved that it is the cluster's, whatever name led there.
-            Address::Unix(_) | Address::Tls(_) => "localhost",
-        };
-        let mut request = Request::builder().method(ask.method).uri(&ask.path).header(HOST, host);
+        // Boxed, so that the TLS handshake does not enlarge the future of every command.
+        let connection = Box::pin(self.take_connection()).await?;
+        let (base_path, host) = (self.address().base_path(), dial::host_header(self.address(), self.tls.as_ref()));
+        let uri = format!("{base_path}{}", ask.path);
+        let mut request = Request::builder().method(ask.method).uri(uri).header(HOST, host);
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
@@ -412,14 +372,20 @@ impl Client {
         }
         let request = request.body(stream.unwrap_or_else(|| Body::from(ask.body)));
         let request = request.map_err(|error| Failure::invalid("request", ask.path, error.to_string()))?;
-        let connection = match &mut self.connection {
-            Some(connection) if !connection.is_closed() => connection,
-            empty => empty.insert(connect(&self.address, self.tls.as_ref()).await?),
-        };
-        if connection.ready().await.is_err() {
-            return Err(lost("it was closed"));
+        self.connection.insert(connection).send_request(request).await.map_err(|error| lost(&error.to_string()))
+    }
+
+    /// The kept connection, or else a new one.
+    async fn take_connection(&mut self) -> Result<SendRequest<Body>, Failure> {
+        if self.addresses.len() > 1 && self.connection.as_ref().is_none_or(SendRequest::is_closed) {
+            self.select_address().await?;
         }
-        connection.send_request(request).await.map_err(|error| lost(&error.to_string()))
+        if let Some(mut connection) = self.connection.take()
+            && connection.ready().await.is_ok()
+        {
+            return Ok(connection);
+        }
+        dial::http(self.address(), self.tls.as_ref()).await
     }
 }
 
@@ -443,69 +409,25 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
 async fn refused(response: Response<Incoming>) -> Failure {
     let status = response.status();
     let body = Limited::new(response.into_body(), CLIENT_ANSWER_BYTES_MAX).collect().await;
-    let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-    match serde_json::from_slice::<Problem>(&body) {
-        Ok(problem) => problem.into(),
-        Err(_) => Failure {
-            class: super::failure::Class::of_status(status.as_u16()),
-            ..Failure::internal(format!("the admin port answered {status}"))
-        },
-    }
+    failure_of(status, &body.map(|body| body.to_bytes()).unwrap_or_default())
 }
 
-async fn connect(address: &Address, tls: Option<&Tls>) -> Result<SendRequest<Body>, Failure> {
-    let failed = |cause: String| {
-        Failure::unreachable(format!("no daemon answers at {address}: {cause}"))
-            .hint("is it running? smartnode start, or name another one by --admin")
+/// Nodes report errors as problem documents, so any other body comes from a server in front of the node.
+fn failure_of(status: StatusCode, body: &[u8]) -> Failure {
+    if let Ok(problem) = serde_json::from_slice::<Problem>(body) {
+        return problem.into();
+    }
+    let hint = match status.as_u16() {
+        502..=504 => return lost(&format!("a reverse proxy returned {status}")),
+        413 => "raise the reverse proxy's body size limit (nginx: client_max_body_size 0)",
+        _ => "check the URL's path and the reverse proxy's configuration",
     };
-    let connected = async {
-        match address {
-            Address::Unix(path) => handshake(TokioIo::new(UnixStream::connect(path).await?)).await,
-            Address::Tcp(authority) => {
-                let stream = TcpStream::connect(authority).await?;
-                stream.set_nodelay(true)?;
-                handshake(TokioIo::new(stream)).await
-            }
-            Address::Tls(authority) => {
-                let tls = tls.ok_or_else(|| std::io::Error::other("the cluster's CA is not known here"))?;
-                handshake(TokioIo::new(tls.connect(authority).await?)).await
-            }
-        }
-    };
-    match tokio::time::timeout(CLIENT_CONNECT_TIMEOUT, connected).await {
-        Ok(Ok(sender)) => Ok(sender),
-        Ok(Err(error)) if error.kind() == std::io::ErrorKind::PermissionDenied => {
-            Err(Failure::denied(format!("no access to {address}")).hint("run it as root, or with --token-file"))
-        }
-        Ok(Err(error)) => Err(match tls_error(&error) {
-            Some(words) => Failure::denied(format!("no trusted node answers at {address}: {words}"))
-                .hint("is it this cluster's? --ca names the file with its CA, <data-dir>/ca.pem on its nodes"),
-            None => failed(error.to_string()),
-        }),
-        Err(_) => Err(failed(format!("no connection within {}", fabric::human::duration(CLIENT_CONNECT_TIMEOUT)))),
+    let failure = Failure::internal(format!("the server returned {status}, which is not an admin API response"));
+    match status {
+        // Commands take `not-found` as proof that an object does not exist.
+        StatusCode::NOT_FOUND => failure.hint(hint),
+        _ => Failure { class: super::failure::Class::of_status(status.as_u16()), ..failure.hint(hint) },
     }
-}
-
-/// The reason why TLS refused a node; none for other errors.
-fn tls_error(error: &std::io::Error) -> Option<String> {
-    match error.get_ref()?.downcast_ref::<rustls::Error>()? {
-        rustls::Error::General(words) => Some(words.clone()),
-        rustls::Error::InvalidMessage(_) => Some("it does not speak TLS (http:// would)".into()),
-        other => Some(other.to_string()),
-    }
-}
-
-async fn handshake<S>(stream: TokioIo<S>) -> std::io::Result<SendRequest<Body>>
-where
-    TokioIo<S>: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
-{
-    let (sender, connection) = http1::handshake(stream).await.map_err(std::io::Error::other)?;
-    tokio::spawn(async move {
-        if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%error, "the connection to the admin port ended");
-        }
-    });
-    Ok(sender)
 }
 
 impl Lines {
@@ -612,9 +534,9 @@ mod tests {
             assert!(bad.parse::<Address>().is_err(), "{bad}");
         }
         let token = fabric::token::api::ApiToken::new(Default::default(), [7; 20], Default::default()).to_string();
-        for secret in [format!("https://{token}@n1"), format!("ftp://n1/{token}"), "https://anna:hunter2@n1".into()] {
+        for secret in [format!("https://{token}@n1"), format!("https://n1/{token}"), "https://anna:hunter2@n1".into()] {
             let refused = secret.parse::<Address>().unwrap_err().to_string();
-            assert!(refused.starts_with("this is no admin port"), "{refused}");
+            assert!(refused.starts_with("invalid admin address (redacted)"), "{refused}");
         }
         assert_eq!(segment("a/b é"), "a%2Fb%20%C3%A9");
     }

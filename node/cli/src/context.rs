@@ -4,6 +4,7 @@
 //! Each context is a table of `contexts.toml` in the user's configuration directory, or was saved by a login
 //! ([`saved`]). Flags and their environment variables override it.
 
+pub mod endpoints;
 pub mod saved;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,9 @@ pub const CAS_OF_THIS_HOST: &str = "system";
 pub struct Context {
     /// URL of the admin port.
     pub admin: Option<String>,
+    /// Other URLs of the same cluster, tried in order when `admin` is unavailable.
+    #[serde(default)]
+    pub fallbacks: Vec<String>,
     ca: Option<PathBuf>,
     #[serde(alias = "token-file")]
     token_file: Option<PathBuf>,
@@ -97,6 +101,16 @@ pub fn apply(global: Global) -> Result<Global, CliError> {
     merge(global, &name, &path, &text).map_err(|words| refused(&path, words))
 }
 
+/// Refuses a command that acts on the node that receives it, if failover could select another node.
+///
+/// # Errors
+/// `usage` when the context has fallback addresses.
+pub fn require_single_address(global: &Global) -> Result<(), CliError> {
+    let (Some(admin), [_, ..]) = (&global.admin, &global.fallbacks[..]) else { return Ok(()) };
+    Err(CliError::new(Exit::Usage, "this command acts on one node, but the context has several addresses")
+        .hint(format!("select the node, for example: --context NAME --admin {admin}")))
+}
+
 fn merge(global: Global, name: &str, path: &Path, text: &str) -> Result<Global, String> {
     let mut contexts: BTreeMap<String, Context> = text::parse(text)?;
     let known = match contexts.is_empty() {
@@ -115,12 +129,19 @@ fn fill(mut global: Global, path: &Path, context: Context) -> Result<Global, Str
         None => text,
     });
     let admin = admin.map(|text| text.parse::<Address>().map_err(|error| error.to_string())).transpose()?;
+    let mut fallbacks = Vec::new();
+    for text in context.fallbacks {
+        fallbacks.push(text.parse::<Address>().map_err(|error| error.to_string())?);
+    }
+    endpoints::check_fallbacks(admin.as_ref(), &fallbacks).map_err(|error| error.cause)?;
     // If the user named another admin port, the CA and the token of the context's port do not fit.
-    if global.admin.is_none() {
+    if global.admin.as_ref().is_none_or(|named| admin.as_ref() == Some(named) || fallbacks.contains(named)) {
         let place = |named: Option<PathBuf>| {
             named.map(|named| if named == Path::new(CAS_OF_THIS_HOST) { named } else { text::beside(path, named) })
         };
-        global.admin = admin;
+        if global.admin.is_none() {
+            (global.admin, global.fallbacks) = (admin, fallbacks);
+        }
         global.ca = global.ca.or(place(context.ca));
         global.token_file = global.token_file.or(place(context.token_file));
     }
@@ -178,6 +199,28 @@ mod tests {
     fn a_context_may_trust_whom_this_host_trusts() {
         let merged = merge(global(&[]), "lab", "[lab]\nadmin = \"https://n1\"\nca = \"system\"").unwrap();
         assert_eq!(merged.ca.as_deref(), Some(Path::new(CAS_OF_THIS_HOST)));
+    }
+
+    #[test]
+    fn admin_flag_selects_one_of_several_addresses() {
+        let text = "[lab]\nadmin = 'https://n1'\nfallbacks = ['https://n2']\nca = '/ca.pem'";
+        let merged = merge(global(&[]), "lab", text).unwrap();
+        assert_eq!(merged.fallbacks, [Address::Tls("n2:7421".into())]);
+        assert!(require_single_address(&merged).is_err());
+        let merged = merge(global(&["--admin", "https://n2"]), "lab", text).unwrap();
+        assert!(require_single_address(&merged).is_ok() && merged.ca.is_some());
+    }
+
+    #[test]
+    fn invalid_fallbacks_are_rejected() {
+        let too_many = format!("admin = 'https://n1'\nfallbacks = {:?}", ["https://n2"; 16]);
+        for (keys, message) in [
+            ("fallbacks = ['https://n2']", "requires the key admin"),
+            ("admin = 'https://n1'\nfallbacks = ['http://n2']", "all https://"),
+            (too_many.as_str(), "16 fallback addresses exceed the limit of 15"),
+        ] {
+            assert!(merge(global(&[]), "lab", &format!("[lab]\n{keys}")).unwrap_err().contains(message), "{keys}");
+        }
     }
 
     proptest! {

@@ -6,30 +6,32 @@ use std::sync::Arc;
 use fabric::identity::Trust;
 use fabric::ids::Digest;
 use fabric::seams::real::KernelClock;
-use fabric::transport::{admin_client_tls, admin_first_client_tls};
+use fabric::transport::admin_first_client_tls;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::Address;
-use crate::failure::Failure;
-use crate::limits::CLIENT_CONNECT_TIMEOUT;
+use super::address::Address;
+use super::cluster_cas::{ClusterCas, OnCaChange};
+use super::dial;
+use crate::backend::Duplex;
+use crate::failure::{Class, Failure};
 
 /// The servers that a client accepts at an https address.
 #[derive(Debug, Clone)]
 pub(super) enum Tls {
     /// Every voter with a certificate by the cluster's CA, whatever name it was reached by.
-    Cluster(Arc<ClientConfig>),
+    Cluster(Arc<ClusterCas>),
+    /// The same, for a client that knows only the fingerprint of the CA.
+    Fingerprint(Arc<ClientConfig>),
     /// Every server with a certificate for its host name by a CA that this host trusts.
     ByName(Arc<ClientConfig>),
 }
 
 impl Tls {
-    pub(super) fn of_cluster(cas: Trust) -> Self {
-        Tls::Cluster(admin_client_tls(Arc::new(KernelClock), cas))
+    pub(super) fn of_cluster(cas: Trust, on_change: OnCaChange) -> Self {
+        Tls::Cluster(Arc::new(ClusterCas::new(cas, on_change)))
     }
 
     pub(super) fn of_this_host() -> Result<Self, Failure> {
@@ -53,18 +55,21 @@ impl Tls {
         matches!(self, Tls::ByName(_))
     }
 
-    /// Connects to `host:port`.
-    pub(super) async fn connect(&self, authority: &str) -> io::Result<TlsStream<TcpStream>> {
-        let (config, name) = match self {
-            // The name is neither sent nor compared.
-            Tls::Cluster(config) => (config, "admin.smartnode"),
-            Tls::ByName(config) => (config, authority.rsplit_once(':').map_or(authority, |(host, _)| host)),
+    /// Runs the TLS handshake on a connection to `host`.
+    pub(super) async fn connect(&self, host: &str, stream: Duplex) -> io::Result<TlsStream<Duplex>> {
+        let config = match self {
+            Tls::Cluster(cas) => cas.config(),
+            Tls::Fingerprint(config) | Tls::ByName(config) => config.clone(),
         };
+        // With the cluster's CA, the name is neither sent nor compared.
+        let name = if self.is_by_name() { host } else { "admin.smartnode" };
         let name = name.trim_start_matches('[').trim_end_matches(']').to_owned();
         let name = ServerName::try_from(name).map_err(io::Error::other)?;
-        let stream = TcpStream::connect(authority).await?;
-        stream.set_nodelay(true)?;
-        TlsConnector::from(config.clone()).connect(name, stream).await
+        let stream = TlsConnector::from(config).connect(name, stream).await?;
+        if let (Tls::Cluster(cas), Some(chain)) = (self, stream.get_ref().1.peer_certificates()) {
+            cas.update(chain);
+        }
+        Ok(stream)
     }
 }
 
@@ -74,21 +79,21 @@ impl Tls {
 /// # Errors
 /// `denied` when another CA was shown, `unreachable` when nobody answers, `invalid` for other addresses.
 pub async fn ca_with_fingerprint(address: &Address, fingerprint: Digest) -> Result<Trust, Failure> {
-    let Address::Tls(authority) = address else {
+    let Address::Tls(_) = address else {
         return Err(Failure::invalid("address", address, "an address that begins with https://"));
     };
-    let first = Tls::Cluster(admin_first_client_tls(Arc::new(KernelClock), fingerprint));
-    let stream = match timeout(CLIENT_CONNECT_TIMEOUT, first.connect(authority)).await {
-        Ok(Ok(stream)) => stream,
-        Ok(Err(error)) if super::tls_error(&error).is_some() => {
-            return Err(Failure::denied(format!("no voter of the cluster with this fingerprint answers at {address}"))
-                .hint("copy the whole command that `smartnode token create --api` printed"));
-        }
-        Ok(Err(error)) => return Err(Failure::unreachable(format!("nobody answers at {address}: {error}"))),
-        Err(_) => return Err(Failure::unreachable(format!("nobody answers at {address}"))),
-    };
-    let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.get(1));
+    let first = Tls::Fingerprint(admin_first_client_tls(Arc::new(KernelClock), fingerprint));
+    let stream = dial::encrypted(address, &first).await.map_err(|failure| match failure.class {
+        Class::Denied => Failure::denied(format!("no voter of the cluster with this fingerprint answers at {address}"))
+            .hint(
+                "copy the command that `smartnode token create --api` printed; for a reverse proxy, omit --fingerprint",
+            ),
+        _ => failure,
+    })?;
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let shown = chain.iter().find(|ca| Digest::of(ca) == fingerprint);
     let trust = shown.and_then(|ca| Trust::new([ca.to_vec()]).ok());
+    let trust = trust.map(|pinned| pinned.updated_by(chain).unwrap_or(pinned));
     // The handshake has checked both already.
     trust.ok_or_else(|| Failure::internal("the node showed no CA"))
 }

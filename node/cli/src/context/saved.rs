@@ -26,6 +26,8 @@ const TOKEN: &str = "token";
 pub struct Login {
     /// The URL of the admin port.
     pub admin: String,
+    /// Other URLs of the same cluster.
+    pub fallbacks: Vec<String>,
     /// The cluster's CA as PEM; none where the CAs of this host are enough.
     pub ca: Option<String>,
     /// The token.
@@ -102,8 +104,19 @@ pub fn save(directory: &Path, name: &str, login: &Login) -> Result<(), CliError>
         // JSON escapes a string as TOML does.
         text.extend(value.map(|value| format!("{key} = {}\n", serde_json::json!(value))));
     }
+    if !login.fallbacks.is_empty() {
+        text += &format!("fallbacks = {}\n", serde_json::json!(login.fallbacks));
+    }
     // The others are of use only with this file, so it is written last.
     write(&place.join(CONTEXT_FILE), &text)
+}
+
+/// Replaces a CA file after a rotation, if it belongs to a saved context. After a failure, the next command tries again.
+pub fn update_ca(path: &Path, pem: &str) {
+    let is_saved = path.ancestors().nth(2).is_some_and(|directory| directory.ends_with(SAVED));
+    if is_saved && path.ends_with(CA) && path.with_file_name(CONTEXT_FILE).exists() {
+        let _ = write(path, pem);
+    }
 }
 
 /// Uses a context from now on; none for the node of this host.
@@ -149,6 +162,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let login = |ca: Option<&str>| Login {
             admin: "https://n1:7421".into(),
+            fallbacks: Vec::new(),
             ca: ca.map(str::to_owned),
             token: "snapi1-x".into(),
             tenant: Some("acme".into()),
