@@ -9,6 +9,11 @@ use crate::human;
 
 /// Memory that QEMU may use beyond the guest's: some 40 MiB with KVM, 150 MiB for emulation, and buffers for a move.
 const OVERHEAD_BYTES: u64 = 320 << 20;
+/// The host's page tables and KVM's each take up to 1/512 of the guest's memory, and both count towards the cgroup's limit.
+const PAGE_TABLE_DIVISOR: u64 = 256;
+const OVERHEAD_BYTES_PER_CPU: u64 = 8 << 20;
+const CPU_V2: &str = "x86-64-v2";
+const CPU_V3: &str = "x86-64-v3";
 const MEMORY_BYTES_MIN: u64 = 128 << 20;
 const CPUS_MAX: u32 = 255;
 const DISKS_MAX: usize = 12;
@@ -17,7 +22,20 @@ const SATA_DISKS_MAX: usize = 5;
 const SSH_KEYS_MAX: usize = 32;
 const SEED_BYTES_MAX: usize = 32 << 10;
 
+impl Hypervisor {
+    /// Ends `processor` on hosts without x86-64-v3. The released gossip record has no field for that.
+    pub const V2_ONLY_SUFFIX: &str = " (x86-64-v2)";
+}
+
 impl MachineOptions {
+    /// The values of `cpu_model`.
+    pub const CPU_MODELS: [&str; 2] = [CPU_V2, CPU_V3];
+
+    /// Whether the guest's CPU model is x86-64-v3.
+    pub fn needs_cpu_v3(&self) -> bool {
+        self.cpu_model == CPU_V3
+    }
+
     /// Whether they are those of a virtual machine.
     pub fn is_vm(&self) -> bool {
         self.kind == MachineKind::Vm
@@ -27,9 +45,14 @@ impl MachineOptions {
     pub fn lacks(&self, hypervisor: Option<&Hypervisor>) -> Option<&'static str> {
         match hypervisor {
             _ if !self.is_vm() => None,
-            None => Some("runs no virtual machines (it needs x86-64, and apt install qemu-system-x86 qemu-utils)"),
+            None => Some(
+                "runs no virtual machines (it needs x86-64 and QEMU 7.2 or later: apt install qemu-system-x86 qemu-utils)",
+            ),
             Some(it) if self.uefi && !it.has_uefi => Some("has no firmware for UEFI (apt install ovmf)"),
             Some(it) if self.host_cpu && !it.has_kvm => Some("has no KVM, which --host-cpu needs"),
+            Some(it) if self.needs_cpu_v3() && it.has_kvm && it.processor.ends_with(Hypervisor::V2_ONLY_SUFFIX) => {
+                Some("has a CPU without x86-64-v3")
+            }
             Some(_) => None,
         }
     }
@@ -48,7 +71,8 @@ impl MachineSpec {
 
     /// The most memory that a guest may use together with its QEMU.
     pub fn guest_cap_bytes(&self) -> u64 {
-        self.guest_memory_bytes().saturating_add(OVERHEAD_BYTES)
+        let (memory, cpus) = (self.guest_memory_bytes(), u64::from(self.guest_cpus()));
+        memory.saturating_add(OVERHEAD_BYTES + memory / PAGE_TABLE_DIVISOR + cpus * OVERHEAD_BYTES_PER_CPU)
     }
 
     /// The processors that a guest sees: its cap or else its guarantee, rounded up.
@@ -68,6 +92,7 @@ pub(crate) fn check_kind(spec: &MachineSpec) -> Result<(), Invalid> {
         let seed = [("ssh_keys", !it.ssh_keys.is_empty()), ("cloud_init", !it.cloud_init.is_empty())];
         let field =
             first(&[("uefi", it.uefi), ("host_cpu", it.host_cpu), ("no_virtio", it.no_virtio)]).or(first(&seed));
+        let field = field.or(first(&[("cpu_model", !it.cpu_model.is_empty()), ("windows", it.windows)]));
         return field.map_or(Ok(()), |field| Err(invalid(field, "given", "only virtual machines have it (--kind vm)")));
     }
     let of_programs = first(&[
@@ -109,6 +134,9 @@ fn check_hardware(spec: &MachineSpec) -> Result<(), Invalid> {
         let rule = "at least 128 MiB for a virtual machine";
         return Err(invalid("memory_bytes", human::bytes(spec.guest_memory_bytes()), rule));
     }
+    if !it.cpu_model.is_empty() && (it.host_cpu || !MachineOptions::CPU_MODELS.contains(&it.cpu_model.as_str())) {
+        return Err(invalid("cpu_model", &it.cpu_model, "x86-64-v2 or x86-64-v3, and only without host_cpu"));
+    }
     if it.has_subpaths() {
         return Err(invalid("volumes", it.volumes.join(", "), "whole volumes: only containers can mount a subpath"));
     }
@@ -135,7 +163,10 @@ mod tests {
     #[test]
     fn each_kind_refuses_the_fields_of_the_other() {
         type Breaker = fn(&mut MachineSpec);
-        let cases: [(&str, Breaker); 7] = [
+        let cases: [(&str, Breaker); 10] = [
+            ("cpu_model", |spec| spec.options.cpu_model = "max,+vmx".into()),
+            ("cpu_model", |spec| (spec.options.cpu_model, spec.options.host_cpu) = (CPU_V3.into(), true)),
+            ("windows", |spec| (spec.options.kind, spec.options.windows) = (MachineKind::Container, true)),
             ("command", |spec| spec.command = vec!["sh".into()]),
             ("devices", |spec| spec.options.devices = vec!["/dev/kvm".into()]),
             ("memory_bytes", |spec| spec.resources.memory_bytes = 64 << 20),
@@ -149,6 +180,27 @@ mod tests {
             let mut broken = vm();
             break_it(&mut broken);
             assert_eq!(check_kind(&broken).unwrap_err().field, field);
+        }
+    }
+
+    #[test]
+    fn qemu_allowance_grows_with_memory_and_cpus() {
+        for (memory_gib, cpus, allowance_mib) in [(1, 1, 332), (256, 32, 1600)] {
+            let mut spec = vm();
+            (spec.resources.memory_bytes, spec.resources.cpu_millis) = (memory_gib << 30, cpus * 1000);
+            assert_eq!((spec.guest_cap_bytes() - spec.guest_memory_bytes()) >> 20, allowance_mib);
+        }
+    }
+
+    #[test]
+    fn v3_needs_level_5_and_a_capable_host() {
+        let options = MachineOptions { cpu_model: CPU_V3.into(), ..vm().options };
+        assert_eq!((options.needs_level(), MachineOptions { windows: true, ..vm().options }.needs_level()), (5, 5));
+        for (has_kvm, processor, fits) in
+            [(true, "Xeon", true), (true, "Xeon (x86-64-v2)", false), (false, "Xeon (x86-64-v2)", true)]
+        {
+            let host = Hypervisor { has_kvm, processor: processor.into(), ..Hypervisor::default() };
+            assert_eq!(options.lacks(Some(&host)).is_none(), fits);
         }
     }
 

@@ -23,6 +23,8 @@ const ANSWER: Duration = Duration::from_secs(120);
 const LOOK_MAX: Duration = Duration::from_millis(250);
 /// Resets the agent's parser, and comes before its answer to the first words.
 const MARK: u8 = 0xff;
+const DISABLED_HINT: &str = "allow guest-exec and guest-exec-status in the guest (RHEL family: /etc/sysconfig/qemu-ga), \
+                             then restart qemu-guest-agent";
 
 /// One connection: QEMU serves one at a time, so each command has its own.
 struct Agent(BufReader<UnixStream>);
@@ -68,6 +70,10 @@ impl Agent {
         self.say(command, arguments)?;
         let mut said = self.hear()?;
         match said["error"]["desc"].as_str() {
+            // The agent reports a disabled command with the class of an unknown one.
+            Some(error) if said["error"]["class"] == "CommandNotFound" => {
+                Err(io::Error::new(io::ErrorKind::Unsupported, format!("{error}\nhint: {DISABLED_HINT}")))
+            }
             Some(error) => Err(io::Error::other(error.to_owned())),
             None => Ok(said["return"].take()),
         }
@@ -103,6 +109,11 @@ pub fn exec(words: &[String]) -> io::Result<i32> {
         Ok(started) => started,
         Err(error) => {
             eprintln!("exec: {error}");
+            if !names.is_empty() && error.kind() != io::ErrorKind::Unsupported {
+                eprintln!(
+                    "hint: --env needs the command env in the guest; on Windows, use cmd /c \"set K=V&& COMMAND\""
+                );
+            }
             return Ok(127);
         }
     };

@@ -2,22 +2,23 @@
 #![expect(clippy::disallowed_methods, reason = "looks at the host itself")]
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use fabric::model::{Hypervisor, PROCESSOR_BYTES_MAX};
 use fabric::programs;
 
+use crate::cpu;
+
 pub(crate) const QEMU: &str = "qemu-system-x86_64";
 pub(crate) const CONVERTER: &str = "qemu-img";
 /// The machine that guests see. Every QEMU since 7.2 has it, so guests move between versions.
 pub(crate) const MACHINE: &str = "pc-q35-7.2";
-/// The processor that guests see: x86-64-v2 with AES, which every server since 2011 has.
-pub(crate) const PROCESSOR: &str = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq,-svm,enforce";
 /// The firmware for UEFI, and the variables with which it begins.
 pub(crate) const UEFI: [&str; 2] = ["/usr/share/OVMF/OVMF_CODE_4M.fd", "/usr/share/OVMF/OVMF_VARS_4M.fd"];
 const OLDEST: (u16, u16) = (7, 2);
@@ -29,6 +30,12 @@ const MODULES: [&str; 2] = ["/usr/lib/x86_64-linux-gnu/qemu", "/usr/lib64/qemu"]
 const LOOK: Duration = Duration::from_secs(10);
 /// How long a kernel may take for its first line under KVM.
 const FIRST_LINE: Duration = Duration::from_secs(10);
+/// Delay before a KVM probe that timed out is repeated. It doubles each time, since on some hosts KVM never works.
+const RETRY_FIRST: Duration = Duration::from_secs(30);
+const RETRY_MAX: Duration = Duration::from_secs(3600);
+const QUERY_CPU: &str = r#"{"execute": "qmp_capabilities"}
+{"execute": "query-cpu-model-expansion", "arguments": {"type": "full", "model": {"name": "max"}}, "id": "cpu-query"}
+"#;
 
 /// The files and directories of this host that a monitor needs; none without QEMU.
 pub fn files() -> Vec<PathBuf> {
@@ -41,17 +48,55 @@ pub fn files() -> Vec<PathBuf> {
     programs.into_iter().chain(others.filter(|path| path.exists())).collect()
 }
 
+/// This host's support for virtual machines.
+#[derive(Debug, Clone, Default)]
+pub struct Probe {
+    /// None if virtual machines cannot run.
+    pub hypervisor: Option<Hypervisor>,
+    /// The version of an installed QEMU that is too old.
+    pub outdated_qemu: Option<(u16, u16)>,
+    /// KVM did not respond in time, perhaps because the host was busy.
+    pub timed_out: bool,
+    /// CPU mitigation features that KVM can pass to guests.
+    pub mitigations: Vec<String>,
+}
+
 /// Finds out how this host runs virtual machines. It may take seconds.
-pub fn probe() -> Option<Hypervisor> {
-    let qemu = files().into_iter().next()?;
-    let said = Command::new(&qemu).arg("--version").stdin(Stdio::null()).output().ok()?;
-    let version = version_in(&String::from_utf8_lossy(&said.stdout)).filter(|version| *version >= OLDEST)?;
-    Some(Hypervisor {
-        version,
-        has_kvm: Path::new("/dev/kvm").exists() && kernel().is_some_and(|kernel| boots(&qemu, &kernel)),
-        has_uefi: UEFI.iter().all(|file| Path::new(file).exists()),
-        processor: processor_in(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()),
-    })
+pub fn probe() -> Probe {
+    let Some(qemu) = files().into_iter().next() else { return Probe::default() };
+    let output = Command::new(&qemu).arg("--version").stdin(Stdio::null()).output();
+    let version = match output.ok().and_then(|output| version_in(&String::from_utf8_lossy(&output.stdout))) {
+        Some(version) if version >= OLDEST => version,
+        outdated_qemu => return Probe { outdated_qemu, ..Probe::default() },
+    };
+    let boot = kernel().filter(|_| Path::new("/dev/kvm").exists()).map(|kernel| boot(&qemu, &kernel));
+    let has_kvm = matches!(boot, Some(Ok(_)));
+    let features = has_kvm.then(|| read_line(kvm_command(&qemu).args(["-S", "-qmp", "stdio"]), QUERY_CPU, "cpu-query"));
+    Probe {
+        hypervisor: Some(Hypervisor {
+            version,
+            has_kvm,
+            has_uefi: UEFI.iter().all(|file| Path::new(file).exists()),
+            processor: processor_in(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()),
+        }),
+        outdated_qemu: None,
+        timed_out: [&boot, &features].contains(&&Some(Err(RecvTimeoutError::Timeout))),
+        mitigations: cpu::mitigations_in(&features.and_then(Result::ok).unwrap_or_default()),
+    }
+}
+
+/// Publishes the result of each probe, until one does not time out or the result is no longer needed.
+fn probe_until_conclusive(latest: &Weak<Mutex<Option<Probe>>>, mut delay: Duration, mut probe: impl FnMut() -> Probe) {
+    while let Some(latest) = latest.upgrade() {
+        let result = probe();
+        let timed_out = result.timed_out;
+        *latest.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
+        if !timed_out {
+            return;
+        }
+        std::thread::sleep(delay);
+        delay = (delay * 2).min(RETRY_MAX);
+    }
 }
 
 /// The result of [`probe`], which is repeated in the background when QEMU or its firmware was installed or removed.
@@ -62,25 +107,26 @@ pub struct Watched(Mutex<Option<Look>>);
 struct Look {
     at: Instant,
     files: Vec<PathBuf>,
-    found: Arc<OnceLock<Option<Hypervisor>>>,
+    found: Arc<Mutex<Option<Probe>>>,
 }
 
 impl Watched {
-    /// The last result; pending while a probe is under way.
-    pub fn get(&self) -> Poll<Option<Hypervisor>> {
+    /// The last result; pending during the first probe.
+    pub fn get(&self) -> Poll<Probe> {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if last.as_ref().is_none_or(|last| last.at.elapsed() > LOOK) {
             let files = files();
             let same = last.take().filter(|last| last.files == files).map(|last| last.found);
             let found = same.unwrap_or_else(|| {
-                let found = Arc::new(OnceLock::new());
-                let result = found.clone();
-                std::thread::spawn(move || result.set(probe()));
+                let found = Arc::new(Mutex::new(None));
+                let latest = Arc::downgrade(&found);
+                std::thread::spawn(move || probe_until_conclusive(&latest, RETRY_FIRST, probe));
                 found
             });
             *last = Some(Look { at: Instant::now(), files, found });
         }
-        last.as_ref().and_then(|last| last.found.get().cloned()).map_or(Poll::Pending, Poll::Ready)
+        let found = last.as_ref().and_then(|last| last.found.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        found.map_or(Poll::Pending, Poll::Ready)
     }
 }
 
@@ -92,7 +138,9 @@ fn version_in(text: &str) -> Option<(u16, u16)> {
 fn processor_in(cpuinfo: &str) -> String {
     let field = |name: &str| cpuinfo.lines().find_map(|line| Some(line.strip_prefix(name)?.split_once(':')?.1.trim()));
     let text = ["vendor_id", "model name"].map(|name| field(name).unwrap_or("unknown")).join(" ");
-    text.chars().filter(|c| matches!(c, ' '..='~')).take(PROCESSOR_BYTES_MAX).collect()
+    let suffix = if field("flags").is_none_or(cpu::supports_v3) { "" } else { Hypervisor::V2_ONLY_SUFFIX };
+    text.chars().filter(|c| matches!(c, ' '..='~')).take(PROCESSOR_BYTES_MAX - suffix.len()).collect::<String>()
+        + suffix
 }
 
 /// A kernel of this host.
@@ -101,23 +149,35 @@ fn kernel() -> Option<PathBuf> {
     files.filter(|file| file.file_name().to_string_lossy().starts_with("vmlinuz")).map(|file| file.path()).max()
 }
 
-/// Whether KVM starts this kernel. That the device opens proves nothing: in some virtual hosts firmware runs, and no kernel does.
-fn boots(qemu: &Path, kernel: &Path) -> bool {
+fn kvm_command(qemu: &Path) -> Command {
     let mut command = Command::new(qemu);
-    command.args(["-nodefaults", "-no-user-config", "-no-reboot", "-display", "none", "-serial", "stdio"]);
-    command.args(["-machine", MACHINE, "-accel", "kvm", "-cpu", PROCESSOR, "-m", "256"]);
-    command.args(["-append", "console=ttyS0 earlyprintk=serial panic=-1", "-kernel"]).arg(kernel);
-    let Ok(mut child) = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn() else {
-        return false;
-    };
-    let (tell, told) = mpsc::channel();
+    command.args(["-nodefaults", "-no-user-config", "-no-reboot", "-display", "none"]);
+    command.args(["-machine", MACHINE, "-accel", "kvm", "-cpu", cpu::BASELINE, "-m", "256"]);
+    command
+}
+
+/// Boots a kernel under KVM. Opening the device proves nothing: on some nested hosts firmware runs, but no kernel does.
+fn boot(qemu: &Path, kernel: &Path) -> Result<String, RecvTimeoutError> {
+    let arguments = ["-serial", "stdio", "-append", "console=ttyS0 earlyprintk=serial panic=-1", "-kernel"];
+    read_line(kvm_command(qemu).args(arguments).arg(kernel), "", "Linux version")
+}
+
+/// Runs a command until it prints a line that contains `marker`. `Disconnected` means that it exited first, or did not start.
+fn read_line(command: &mut Command, input: &str, marker: &'static str) -> Result<String, RecvTimeoutError> {
+    let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
+    let mut child = child.map_err(|_| RecvTimeoutError::Disconnected)?;
+    if let Some(stdin) = &mut child.stdin {
+        // A failed write shows as a missing response.
+        let _ = stdin.write_all(input.as_bytes());
+    }
+    let (sender, receiver) = mpsc::channel();
     let lines = child.stdout.take().into_iter().flat_map(|output| BufReader::new(output).split(b'\n'));
-    let mut lines = lines.map_while(Result::ok);
-    std::thread::spawn(move || tell.send(lines.any(|line| String::from_utf8_lossy(&line).contains("Linux version"))));
-    let has_spoken = told.recv_timeout(FIRST_LINE) == Ok(true);
+    let mut lines = lines.map_while(Result::ok).map(|line| String::from_utf8_lossy(&line).into_owned());
+    std::thread::spawn(move || lines.find(|line| line.contains(marker)).map(|line| sender.send(line)));
+    let line = receiver.recv_timeout(FIRST_LINE);
     let _ = child.kill();
     let _ = child.wait();
-    has_spoken
+    line
 }
 
 #[cfg(test)]
@@ -130,5 +190,23 @@ mod tests {
         assert_eq!(version_in("qemu: no such library"), None);
         let cpuinfo = "vendor_id\t: AuthenticAMD\nmodel\t\t: 1\nmodel name\t: AMD EPYC\u{ae} 7B13\n";
         assert_eq!(processor_in(cpuinfo), "AuthenticAMD AMD EPYC 7B13");
+        assert!(processor_in(&format!("{cpuinfo}flags\t: sse4_2 avx\n")).ends_with("7B13 (x86-64-v2)"));
+    }
+
+    #[test]
+    fn a_probe_that_timed_out_is_repeated_while_its_result_stays_available() {
+        let (latest, mut attempts) = (Arc::new(Mutex::new(None)), 0);
+        probe_until_conclusive(&Arc::downgrade(&latest), Duration::ZERO, || {
+            attempts += 1;
+            assert_eq!(latest.lock().unwrap().is_some(), attempts > 1);
+            Probe { timed_out: attempts < 3, ..Probe::default() }
+        });
+        assert_eq!(attempts, 3);
+    }
+
+    #[test]
+    fn an_exit_is_not_a_timeout() {
+        assert_eq!(read_line(&mut Command::new("cat"), "a\nb c\n", "c").as_deref(), Ok("b c"));
+        assert_eq!(read_line(&mut Command::new("true"), "", "c"), Err(RecvTimeoutError::Disconnected));
     }
 }

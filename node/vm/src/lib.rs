@@ -4,6 +4,7 @@
 //! A node describes the machine in a [`plan::Plan`], and talks to the monitor by the lines of [`talk`].
 
 mod agent;
+mod cpu;
 mod dhcp;
 mod disks;
 pub mod host;

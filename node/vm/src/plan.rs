@@ -51,6 +51,15 @@ pub struct Hardware {
     pub kvm: bool,
     /// They have all features of the host's.
     pub host_cpu: bool,
+    /// The CPU model is x86-64-v3 instead of v2.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub x86_64_v3: bool,
+    /// CPU features against speculative execution attacks, taken from the host on which the guest booted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mitigations: Vec<String>,
+    /// Enables Hyper-V enlightenments under KVM.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub windows: bool,
     /// It boots by UEFI.
     pub uefi: bool,
     /// Disks and cards are those of virtio.
@@ -91,6 +100,11 @@ pub struct Shape {
 }
 
 impl Hardware {
+    /// Drops the mitigation features that a migrating guest did not boot with: its CPU must not change.
+    pub fn limit_mitigations_to(&mut self, source: &Hardware) {
+        self.mitigations.retain(|feature| source.mitigations.contains(feature));
+    }
+
     /// The files in volumes that QEMU opens, each with whether it can only be read: the disks, then the variables of UEFI.
     pub fn files(&self) -> Vec<(String, bool)> {
         let disks = self.disks.iter().enumerate().map(|(number, disk)| (format!("{number}/{DISK}"), disk.read_only));
@@ -120,6 +134,9 @@ pub(crate) fn sample() -> Plan {
             cpus: 2,
             kvm: false,
             host_cpu: false,
+            x86_64_v3: false,
+            mitigations: Vec::new(),
+            windows: false,
             uefi: true,
             virtio: true,
             cd: false,

@@ -3,7 +3,8 @@
 use fabric::model::{DISK_FILE, Mac};
 use serde_json::{Value, json};
 
-use crate::host::{MACHINE, PROCESSOR, UEFI};
+use crate::cpu;
+use crate::host::{MACHINE, UEFI};
 use crate::plan::{Hardware, Plan, VOLUMES};
 
 /// The socket of QMP.
@@ -38,7 +39,7 @@ pub fn arguments(plan: &Plan) -> Vec<String> {
     let mut options = vec![
         ("-machine", format!("{MACHINE}{flash}")),
         ("-accel", if it.kvm { "kvm" } else { "tcg,thread=multi,tb-size=96" }.to_owned()),
-        ("-cpu", if it.host_cpu { "host" } else { PROCESSOR }.to_owned()),
+        ("-cpu", cpu::argument(it)),
         ("-smp", it.cpus.to_string()),
         ("-m", (it.memory_bytes >> 20).to_string()),
         ("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny".to_owned()),
@@ -99,8 +100,16 @@ fn devices(it: &Hardware) -> Vec<String> {
         let model = if it.virtio { format!("virtio-net-pci,host_mtu={}", card.mtu) } else { "e1000e".to_owned() };
         devices.push(format!("{model},netdev=net{number},mac={},romfile=", Mac(card.mac)));
     }
+    // QEMU has no read-only SATA disks, so these use USB. The first controller has too few ports for them.
+    if !it.virtio && it.disks.iter().any(|disk| disk.read_only) {
+        devices.push("qemu-xhci,id=usb-disks,p2=8,p3=8".to_owned());
+    }
     for (number, disk) in it.disks.iter().enumerate() {
-        let model = if it.virtio { "virtio-blk-pci".to_owned() } else { format!("ide-hd,bus=ide.{number}") };
+        let model = match (it.virtio, disk.read_only) {
+            (true, _) => "virtio-blk-pci".to_owned(),
+            (false, true) => "usb-storage,bus=usb-disks.0".to_owned(),
+            (false, false) => format!("ide-hd,bus=ide.{number}"),
+        };
         let boots = if number == 0 { ",bootindex=0" } else { "" };
         // A guest that is told of a full volume can be repaired. One that is paused looks as if it ran.
         devices.push(format!("{model},drive=disk{number},serial={},werror=report{boots}", disk.serial));

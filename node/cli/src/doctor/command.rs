@@ -128,7 +128,7 @@ fn look(global: &Global, data_dir: &Path, daemon: &Daemon, told: &DaemonAnswers)
     findings.push(host::modules(&facts::missing_modules()));
     findings.push(host::devices(facts::missing_devices()));
     findings.push(host::programs(&facts::missing_programs()));
-    findings.push(host::hypervisor(smartnode_vm::host::probe().as_ref()));
+    findings.push(host::hypervisor(&smartnode_vm::host::probe()));
     findings.extend(host::disk(&facts::syncs(data_dir).unwrap_or_default(), data_dir));
     findings.extend(facts::space(data_dir).map(|space| host::space(space, data_dir)));
     findings.push(host::clock(clock_is_kept(), told.clock_ahead_ms));

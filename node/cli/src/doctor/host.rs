@@ -83,10 +83,16 @@ pub fn programs(missing: &[&'static str]) -> Finding {
 }
 
 /// How this host runs virtual machines. A node needs none.
-pub fn hypervisor(found: Option<&fabric::model::Hypervisor>) -> Finding {
-    let words = match found {
+pub fn hypervisor(probe: &smartnode_vm::host::Probe) -> Finding {
+    if let Some((major, minor)) = probe.outdated_qemu {
+        let message =
+            format!("virtual machines: unavailable: found QEMU {major}.{minor}, but 7.2 or later is required");
+        return Finding::ok("guests", message);
+    }
+    let words = match &probe.hypervisor {
         None => "none run here: they need x86-64, and apt install qemu-system-x86 qemu-utils ovmf".to_owned(),
         Some(it) if it.has_kvm => it.to_string(),
+        Some(it) if probe.timed_out => format!("{it}. The KVM probe timed out; the daemon retries it periodically"),
         Some(it) => format!("{it}. They are slow: there is no KVM that starts a kernel from /boot"),
     };
     Finding::ok("guests", format!("virtual machines: {words}"))
@@ -364,5 +370,11 @@ mod tests {
         let legacy = Rules { legacy: "-P INPUT DROP\n-P FORWARD ACCEPT\n".into(), ..rules(&[]) };
         is(&firewalls(&legacy, 7420, false)[0], Level::Warning, "iptables -I INPUT");
         assert!(firewalls(&Rules::default(), 7420, false).is_empty(), "nothing is known");
+    }
+
+    #[test]
+    fn an_outdated_qemu_is_reported_with_its_version() {
+        let finding = hypervisor(&smartnode_vm::host::Probe { outdated_qemu: Some((6, 2)), ..Default::default() });
+        assert!(finding.message.contains("found QEMU 6.2") && !finding.message.contains("apt install"));
     }
 }
