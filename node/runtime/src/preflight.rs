@@ -110,6 +110,21 @@ pub fn clock_is_kept() -> Option<bool> {
     sys::clock_is_kept().ok()
 }
 
+/// The advice for unusable control groups. Kernels without cgroup v1 may omit controllers from `/proc/cgroups`, so the kernel
+/// command line counts too.
+fn cgroup_fix(proc_cgroups: &str, cmdline: &str) -> &'static str {
+    let has_option = |prefix: &str| {
+        cmdline.split_whitespace().any(|option| option.strip_prefix(prefix).is_some_and(|list| list.contains("memory")))
+    };
+    let is_listed_as_disabled = proc_cgroups.lines().any(|line| line.starts_with("memory\t") && line.ends_with("\t0"));
+    if is_listed_as_disabled || (has_option("cgroup_disable=") && !has_option("cgroup_enable=")) {
+        "enable the memory controller and reboot: on a Raspberry Pi, add cgroup_enable=memory to \
+         /boot/firmware/cmdline.txt; elsewhere, remove the boot option cgroup_disable=memory"
+    } else {
+        "mount cgroup2 with cpu, memory and pids, or version 1 with freezer too"
+    }
+}
+
 /// Runs the checks of the host. Changes nothing, except that the kernel may load its module for overlayfs.
 pub fn preflight() -> Preflight {
     let root = nix::unistd::geteuid().is_root();
@@ -119,6 +134,7 @@ pub fn preflight() -> Preflight {
     let namespaces: u64 = namespaces.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
     let overlay = has_overlay();
     let groups = Host::detect();
+    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let check = |what, ok, found: String, fix| Check { what, ok, found, fix };
     Preflight {
         checks: vec![
@@ -140,7 +156,7 @@ pub fn preflight() -> Preflight {
                 "control groups",
                 groups.is_ok(),
                 groups.as_ref().map_or_else(Clone::clone, |host| host.describe().to_owned()),
-                "mount cgroup2 with cpu, memory and pids, or version 1 with freezer too",
+                cgroup_fix(&read("/proc/cgroups"), &read("/proc/cmdline")),
             ),
         ],
     }
@@ -149,6 +165,13 @@ pub fn preflight() -> Preflight {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_disabled_memory_controller_needs_a_boot_option() {
+        assert!(cgroup_fix("cpu\t0\t9\t1\nmemory\t0\t9\t0\n", "").contains("cgroup_enable=memory"));
+        assert!(cgroup_fix("", "quiet cgroup_disable=memory\n").contains("cgroup_enable=memory"));
+        assert!(cgroup_fix("memory\t0\t9\t1\n", "cgroup_disable=memory cgroup_enable=memory").starts_with("mount"));
+    }
 
     #[test]
     fn what_is_missing_is_named_with_its_remedy() {

@@ -24,7 +24,7 @@ fi";
 
 /// What networks and volumes need. Without apt, `doctor` names it.
 const NEEDS: &str = "if command -v apt-get >/dev/null && ! { command -v nft && command -v mkfs.ext4; } >/dev/null; then
-  apt update
+  apt update || true
   apt install --no-install-recommends nftables e2fsprogs
 fi";
 

@@ -7,9 +7,8 @@ use smartnode_settings::error::Result;
 
 use super::ssh::{Input, Ssh};
 
-/// apt without questions. Files of configuration that were changed stay.
-pub const APT: &str = "export DEBIAN_FRONTEND=noninteractive NEEDRESTART_MODE=l
-apt() { apt-get -y -qq -o Dpkg::Options::=--force-confold -o DPkg::Lock::Timeout=300 \"$@\" </dev/null; }";
+/// Defines the shell function `apt`.
+pub const APT: &str = include_str!("apt.sh");
 
 /// The file is tried before it replaces anything, and by a rename: machines still run the old one.
 const FILE: &str = r#"at=$(command -v smartnode || echo /usr/local/bin/smartnode)
@@ -17,7 +16,7 @@ trap 'rm -f "$at.new"' EXIT
 cat > "$at.new"
 chmod 755 "$at.new"
 if ! version=$("$at.new" version); then
-  echo "this program does not run here ($(uname -m)): name one that does with --program"
+  echo "this program does not run here ($(uname -m), $(getconf GNU_LIBC_VERSION 2>/dev/null || echo no glibc)): name one that does with --program"
   exit 1
 fi
 if ! cmp -s "$at.new" "$at"; then
@@ -30,10 +29,12 @@ if ! cmp -s "$at.new" "$at"; then
 fi
 echo "$version""#;
 
+/// Fresh hosts have empty package lists. A failed update is not fatal, since the dependencies may be installed already.
 const PACKAGE: &str = r#"directory=$(mktemp -d)
 trap 'rm -rf "$directory"' EXIT
 chmod 755 "$directory"
 cat > "$directory/smartnode.deb"
+apt update || true
 apt install "$directory/smartnode.deb"
 smartnode version"#;
 
@@ -65,5 +66,38 @@ impl Means {
             if file.extension().is_some_and(|it| it == "deb") { format!("{APT}\n{PACKAGE}") } else { FILE.into() };
         let said = ssh.run("installing the program", &script, Input::File(file))?;
         Ok(said.lines().last().and_then(|line| line.split(' ').nth(1)).unwrap_or_default().to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Output};
+
+    use super::*;
+
+    /// Runs the package script with a shell script in place of apt-get.
+    fn install_with(apt_get: &str) -> Output {
+        let directory = tempfile::tempdir().unwrap();
+        let setup = r#"printf '#!/bin/sh\n%s\n' "$0" > apt-get; chmod +x apt-get; PATH=$PWD:$PATH; smartnode() { :; }"#;
+        let script = format!("{setup}\n{APT}\n{PACKAGE}");
+        Command::new("sh").args(["-ec", &script, apt_get]).current_dir(directory.path()).output().unwrap()
+    }
+
+    #[test]
+    fn empty_lists_are_updated_once_their_lock_is_free() {
+        let output = install_with(
+            "case $* in
+               *update) [ -e tried ] || { touch tried; echo 'E: Could not get lock' >&2; exit 100; }; touch lists ;;
+               *) [ -e lists ] ;;
+             esac",
+        );
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    #[test]
+    fn only_a_failed_install_is_fatal() {
+        assert!(install_with("case $* in *update) exit 100 ;; esac").status.success());
+        let output = install_with("echo 'E: broken packages' >&2; exit 100");
+        assert!(!output.status.success() && output.stdout.ends_with(b"E: broken packages\n"), "{output:?}");
     }
 }

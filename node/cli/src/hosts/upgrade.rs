@@ -168,10 +168,14 @@ async fn upgrade_one(
     reboots: bool,
 ) -> Result<()> {
     let version = args.means.install(ssh)?;
+    if args.packages {
+        // Before the drain, so that a held lock or a broken mirror moves no machine.
+        ssh.run("updating the package lists", &format!("{APT}\napt update"), Input::Text(""))?;
+    }
     let is_emptied = (args.packages || reboots) && node.role != smartnode_api::types::Role::Witness;
     let machines = if is_emptied { drain(session, node).await? } else { Vec::new() };
     if args.packages {
-        ssh.run("upgrading the packages", &format!("{APT}\napt update\napt dist-upgrade"), Input::Text(""))?;
+        ssh.run("upgrading the packages", &format!("{APT}\napt dist-upgrade"), Input::Text(""))?;
     }
     match reboots {
         true => reboot(ssh, args.patience).await?,
@@ -214,7 +218,7 @@ pub async fn upgrade(session: &mut Session, args: UpgradeArgs) -> Result<()> {
         let (name, rest) = (&node.name, names(&hosts[at..]));
         let mut left = format!("the upgrade has stopped at {name}; later nodes are untouched. Still to do: {rest}");
         if (args.packages || args.reboot) && !node.cordoned {
-            left += &format!(". Before that, end its drain: smartnode node uncordon {name}");
+            left += &format!(". If the node is drained, first run: smartnode node uncordon {name}");
         }
         upgrade_one(session, &args, host, reboots(node)).await.map_err(|error| error.hint(left))?;
         if args.reboot && !reboots(node) {
