@@ -62,6 +62,9 @@ pub struct CreateArgs {
     /// Print the QR code even if the configuration does not go to a terminal
     #[arg(long)]
     qr: bool,
+    /// Omit the DNS line: the client keeps its own resolver, and wg-quick does not need resolvconf
+    #[arg(long)]
+    no_dns: bool,
 }
 
 fn gateway(text: &str) -> Result<(String, Option<String>), String> {
@@ -93,7 +96,7 @@ impl Row for VpnClient {
 }
 
 /// The configuration in the format of wg-quick(8). A single gateway needs no peer of its own, since no other one could take over.
-fn configuration(client: &VpnClient, private_key: &str) -> String {
+fn configuration(client: &VpnClient, private_key: &str, with_dns: bool) -> String {
     let whole = |address: &String| match address.parse() {
         Ok(IpAddr::V6(_)) => format!("{address}/128"),
         _ => format!("{address}/32"),
@@ -102,10 +105,10 @@ fn configuration(client: &VpnClient, private_key: &str) -> String {
     let peer = |key: &str, at: &str| {
         format!("\n[Peer]\nPublicKey = {key}\nEndpoint = {at}\nPersistentKeepalive = {KEEP_ALIVE}\n")
     };
+    let dns = if with_dns { format!("DNS = {}\n", client.dns.join(", ")) } else { String::new() };
     let mut text = format!(
-        "[Interface]\nPrivateKey = {private_key}\nAddress = {}\nDNS = {}\nMTU = {}\n{}AllowedIPs = {}\n",
+        "[Interface]\nPrivateKey = {private_key}\nAddress = {}\n{dns}MTU = {}\n{}AllowedIPs = {}\n",
         addresses.join(", "),
-        client.dns.join(", "),
         client.mtu,
         peer(&client.peer_key, client.gateways.first().map_or("", |first| &first.endpoint)),
         client.allowed.join(", "),
@@ -139,7 +142,7 @@ async fn create(session: &mut Session, args: CreateArgs) -> Result<()> {
     for (gateway, (_, named)) in client.gateways.iter_mut().zip(args.gateways) {
         gateway.endpoint = named.unwrap_or(std::mem::take(&mut gateway.endpoint));
     }
-    let text = configuration(&client, &STANDARD.encode(private));
+    let text = configuration(&client, &STANDARD.encode(private), !args.no_dns);
     output::one(session.global.output, &json!({ "client": client, "configuration": text }), &client.name, || {
         text.clone()
     })?;
@@ -147,6 +150,9 @@ async fn create(session: &mut Session, args: CreateArgs) -> Result<()> {
         session.say(&code);
     }
     session.say("the private key is shown only now. Scan the code with the WireGuard app, or save the text: wg-quick up ./NAME.conf");
+    if !args.no_dns {
+        session.say("the DNS line needs resolvconf and sends all lookups to the cluster; to avoid that, delete it or use --no-dns");
+    }
     Ok(())
 }
 
@@ -163,5 +169,18 @@ pub async fn run(session: &mut Session, command: VpnCommand) -> Result<()> {
             session.write_only(Method::DELETE, &format!("{path}/{}", segment(&name)), &json!({})).await?;
             session.say_done(&format!("the VPN client {name} is revoked"))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_dns_removes_only_the_dns_line() {
+        let client = VpnClient { dns: vec!["10.1.0.1".into()], ..VpnClient::default() };
+        let (with, without) = (configuration(&client, "key", true), configuration(&client, "key", false));
+        assert_ne!(with, without);
+        assert_eq!(with.replace("DNS = 10.1.0.1\n", ""), without);
     }
 }
