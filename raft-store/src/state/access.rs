@@ -13,6 +13,7 @@ use fabric::rpc::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::cluster::millis;
+use super::resources::Resource;
 use super::{State, check_name, clip, retain};
 use crate::codes;
 use crate::command::{AccessAsk, ApiTokenOrder, Outcome};
@@ -186,8 +187,8 @@ impl State {
             }
             return Ok(Outcome::Done { revision: known.revision });
         }
-        let own = self.members.keys().filter(|(of, _)| of == tenant).count();
-        if self.members.len() >= ACCESS_MAX || own >= ACCESS_OF_TENANT_MAX {
+        let own = || self.members.keys().filter(|(of, _)| of == tenant).count();
+        if self.members.len() >= ACCESS_MAX || (!self.has_shares() && own() >= ACCESS_OF_TENANT_MAX) {
             return Err(full("members"));
         }
         let record = MemberRecord { tenant: tenant.clone(), name: name.clone(), role, created_ms: now_ms, revision };
@@ -226,13 +227,7 @@ impl State {
         if self.api_tokens.contains_key(&order.id) {
             return Err(Refusal::new(codes::EXISTS, format!("API token {} exists", order.id)));
         }
-        let ended = self.ended_api_tokens();
-        let is_own = |token: &&ApiTokenRecord| token.tenant == order.tenant && !ended.contains(&token.id);
-        let own = self.api_tokens.values().filter(is_own).count();
-        if self.api_tokens.len() - ended.len() >= ACCESS_MAX || own >= ACCESS_OF_TENANT_MAX {
-            return Err(full("API tokens"));
-        }
-        for id in ended {
+        for id in self.tokens_to_prune(order.tenant.as_ref())? {
             self.api_tokens.remove(&id);
         }
         let (created_ms, revision) = (self.now_ms(), self.revision());
@@ -252,6 +247,32 @@ impl State {
         };
         self.api_tokens.insert(record.id, record);
         Ok(Outcome::Done { revision })
+    }
+
+    /// The expired tokens to remove before adding one. Fails if a limit other than a tenant's share prevents the addition.
+    fn tokens_to_prune(&self, tenant: Option<&Name>) -> Result<Vec<TokenId>, Refusal> {
+        let mut ended = self.ended_api_tokens();
+        if let Some(tenant) = tenant.filter(|_| self.has_shares()) {
+            // A tenant at or above its limit can still replace an expired token, so that logins keep working.
+            if self.check_one_more(tenant, Resource::ApiTokens).is_err() {
+                let top = self.top_of(tenant);
+                let mut expired = self.api_tokens.values().filter(|token| token.expires_ms <= self.now_ms());
+                let own = expired.find(|token| token.tenant.as_ref().is_some_and(|it| self.is_within(it, &top)));
+                ended.extend(own.map(|token| token.id));
+            }
+            return Ok(ended);
+        }
+        let is_own = |token: &&ApiTokenRecord| token.tenant.as_ref() == tenant && !ended.contains(&token.id);
+        let own = self.api_tokens.values().filter(is_own).count();
+        if !self.has_shares() && (self.api_tokens.len() - ended.len() >= ACCESS_MAX || own >= ACCESS_OF_TENANT_MAX) {
+            return Err(full("API tokens"));
+        }
+        // Operators have their reserve even if tenants filled the table before there were shares.
+        if own >= ACCESS_OF_TENANT_MAX {
+            let message = format!("too many operator and auditor tokens: {} of {ACCESS_OF_TENANT_MAX}", own + 1);
+            return Err(Refusal::new(codes::LIMIT, message).hint("revoke a token first: smartnode token revoke ID"));
+        }
+        Ok(ended)
     }
 
     /// Tokens that have ended long enough ago to be removed. Until then their holders learn that their time is over.

@@ -186,7 +186,7 @@ impl State {
             ("former nodes", self.former_nodes.len(), FORMER_NODES_MAX),
             ("troubles", self.troubles.len(), TROUBLES_MAX),
             ("members", self.members.len(), ACCESS_MAX),
-            ("API tokens", self.api_tokens.len(), ACCESS_MAX),
+            ("API tokens", self.api_tokens.len(), ACCESS_MAX + ACCESS_OF_TENANT_MAX),
             ("balanced machines", self.settings.later.balanced.len(), BALANCED_MAX),
             ("answers", self.idempotency.len(), IDEMPOTENCY_RECORDS_MAX),
             ("audit entries", self.audit.len(), super::AUDIT_FOR_SINKS_MAX),

@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 
+use fabric::extension::Extensible;
 use fabric::limits::{AUDIT_ENTRIES_MAX, NETWORKS_PER_TENANT_MAX};
 use fabric::model::Name;
 use fabric::records;
 use fabric::rpc::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{State, clip, retain};
+use super::{SinkHealth, State, clip, retain};
 use crate::codes;
 use crate::command::{
     Actor, Outcome, Policy, PolicyAsk, PolicyKey, PolicyKeyV1, PolicyKind, PolicyV1, Provider, Sink, Standing, Topic,
@@ -40,11 +41,26 @@ pub struct PolicyRecordV1 {
     pub trouble: Option<(String, u64)>,
     /// Ledger index of the last order.
     pub revision: u64,
+    /// Extension fields, which only sinks use.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub health: SinkHealth,
 }
 /// Current version of a policy's record.
 pub type PolicyRecord = PolicyRecordV1;
 
 records!(PolicyRecordV1 = (576, 1));
+
+impl Extensible for PolicyRecordV1 {
+    type Extension = SinkHealth;
+
+    fn extension(&self) -> Option<&SinkHealth> {
+        Some(&self.health)
+    }
+
+    fn extension_mut(&mut self) -> Option<&mut SinkHealth> {
+        Some(&mut self.health)
+    }
+}
 
 impl PolicyRecordV1 {
     /// The sink, if it is one.
@@ -161,8 +177,10 @@ impl State {
                 // The sender begins anew with a new revision, and does not wait for its next try.
                 let record = Arc::make_mut(record);
                 (record.trouble, record.revision) = (None, self.settings.index);
+                (record.health.test_error, record.health.log_error) = (None, None);
             }
             PolicyAsk::Note(all) => all.iter().for_each(|standing| self.note_standing(standing)),
+            PolicyAsk::Report(all) => all.iter().for_each(|report| self.report_sink(actor.node, report)),
             PolicyAsk::Usage { batch, records } => self.take_usage(actor.node, *batch, records)?,
         }
         Ok(Outcome::Done { revision: self.revision() })
@@ -185,9 +203,11 @@ impl State {
             self.policies_in(key.kind, key.tenant.as_ref()).into_iter().cloned().partition(|it| is_over(it));
         let known = self.policies.get(key);
         if known.is_none() && others.len() >= most {
-            return Err(
-                Refusal::new(codes::LIMIT, format!("no further {what} fits: at most {most}")).hint("delete one first")
-            );
+            let message = match self.has_shares() {
+                true => format!("cannot add another {what}: {} exist, and the limit is {most}", others.len()),
+                false => format!("no further {what} fits: at most {most}"),
+            };
+            return Err(Refusal::new(codes::LIMIT, message).hint("delete one first"));
         }
         let is_new_sink = known.is_none() && key.kind == PolicyKind::Sink && key.tenant.is_some();
         if is_new_sink && self.policies_of(PolicyKind::Sink).count() >= SINKS_MAX {
@@ -196,7 +216,8 @@ impl State {
         // A sink that is replaced goes on where it was. A new budget stops nothing until it has been judged.
         let mark = if key.kind == PolicyKind::Sink { known.map_or(revision, |known| known.mark) } else { 0 };
         let (policy, by) = (policy.clone(), actor.tenant.clone());
-        let record = PolicyRecord { key: key.clone(), policy, by, mark, trouble: None, revision };
+        let health = SinkHealth::default();
+        let record = PolicyRecord { key: key.clone(), policy, by, mark, trouble: None, revision, health };
         let bytes_max = if key.tenant.is_some() { OF_TENANT_BYTES_MAX } else { POLICY_BYTES_MAX };
         if fabric::wire::encode(&record).len() > bytes_max {
             return Err(Refusal::new(codes::INVALID, format!("a {what} has at most {} KiB", bytes_max >> 10)));

@@ -7,6 +7,7 @@
 //! same name.
 
 mod addresses;
+mod demand;
 mod replacing;
 mod tending;
 
@@ -20,6 +21,7 @@ use fabric::model::{
 };
 use fabric::rpc::Refusal;
 
+use super::service_tokens::issue_if_enabled;
 use super::{State, check_name, check_revision};
 use crate::codes;
 use crate::command::{Command, CommandV1, Outcome, ServiceAsk};
@@ -180,7 +182,8 @@ impl State {
         let image = self.image_of(tenant, &spec.machine.image)?.digest;
         let (created_ms, revision) = (self.now_ms(), self.revision());
         let key = (tenant.clone(), name.clone());
-        let service = ServiceRecord { revision, ..ServiceRecord::new(key, spec, image, created_ms) };
+        let mut service = ServiceRecord { revision, ..ServiceRecord::new(key, spec, image, created_ms) };
+        issue_if_enabled(&mut service, false, self.next_token_generation(), created_ms);
         self.put_service(self.with_addresses(service));
         Ok(Outcome::Done { revision })
     }
@@ -219,7 +222,9 @@ impl State {
             }
             ServiceChange::Resume => resumed(service, now_ms),
             ServiceChange::Run => begun(service, now_ms)?,
+            ServiceChange::RotateToken => self.with_rotated_token(service)?,
         };
+        issue_if_enabled(&mut changed, service.spec.machine.options.api, self.next_token_generation(), now_ms);
         if changed == *service {
             return Ok(Outcome::Done { revision: service.revision });
         }

@@ -4,35 +4,41 @@
 //! forget to count, and a rollback is judged like an update.
 
 use fabric::extension::Extensible;
-use fabric::model::{Bound, MachineSpec, Name, Publish, Resources};
+use fabric::model::{MachineRecord, MachineSpec, Name, Publish, Resources};
 use fabric::rpc::Refusal;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
 use super::domains::hosts;
+use super::resources::{Resource, Tally};
+use super::shares::Growth;
 use super::walls::WALLS_LEVEL;
-use super::{DeploymentRecord, EntryContext, State, words};
+use super::{DeploymentRecord, EntryContext, State};
 use crate::codes;
 use crate::command::{
-    AccessAsk, Actor, Command, CommandV1, DeployAsk, Envelope, Outcome, PolicyAsk, ServiceAsk, WallAsk,
+    AccessAsk, Command, CommandV1, DeployAsk, DoorAsk, Envelope, Outcome, PolicyAsk, PolicyKind, ServiceAsk, WallAsk,
 };
 
-/// Bytes of the records of all tenants beyond which tokens can only delete, and beyond which operators can. A new voter takes a
-/// snapshot of at most 1 GiB.
-const ALL_BYTES_MAX: [u64; 2] = [512 << 20, 768 << 20];
 /// A record counts with at least so many bytes, since the index and gossip grow with it, too.
 const LEAST_BYTES: u64 = 1 << 10;
 /// The same for a machine.
 const MACHINE_BYTES: u64 = 8 << 10;
 
-/// How much a tenant has of each [`Bound`] that is counted, together with the tenants below it.
-pub type Tally = [u64; Bound::COUNTED];
-
-fn tally(bytes: usize, counts: &[(Bound, u64)]) -> Tally {
+fn tally(bytes: usize, counts: &[(Resource, u64)]) -> Tally {
     let mut tally = Tally::default();
-    tally[Bound::LedgerBytes as usize] = (bytes as u64).max(LEAST_BYTES);
-    counts.iter().for_each(|(bound, count)| tally[*bound as usize] = tally[*bound as usize].max(*count));
+    tally[Resource::LedgerBytes] = (bytes as u64).max(LEAST_BYTES);
+    counts.iter().for_each(|(resource, count)| tally[*resource] = tally[*resource].max(*count));
     tally
+}
+
+pub(super) fn machine_tally(machine: &MachineRecord) -> Tally {
+    let counts = [
+        (Resource::Machines, 1),
+        (Resource::LedgerBytes, MACHINE_BYTES),
+        (Resource::Processes, machine.spec.resources.pids_max.into()),
+        (Resource::Addresses, machine.interfaces.iter().map(|interface| interface.addresses.len() as u64).sum()),
+    ];
+    tally(bytes(machine), &counts)
 }
 
 fn bytes(record: &impl Extensible) -> usize {
@@ -60,37 +66,61 @@ fn changes<'a, K: Ord, V: PartialEq>(
     })
 }
 
+/// Adds a record's old and new tally to `found`, unless they are equal, as for most placement changes.
+fn note_change(found: &mut [Vec<(Name, Tally)>; 2], sides: [Option<(&Name, Tally)>; 2]) {
+    if sides[0] != sides[1] {
+        for (found, side) in found.iter_mut().zip(sides) {
+            found.extend(side.map(|(tenant, tally)| (tenant.clone(), tally)));
+        }
+    }
+}
+
 /// What records that differ counted before, and what they count now, each with its tenant.
 fn recounted(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
     let mut found: [Vec<(Name, Tally)>; 2] = Default::default();
     macro_rules! count {
         ($($($field:tt).+: |$it:ident| $tenant:expr, $tally:expr;)*) => {$(
             for (old, new) in changes(&before.$($field).+, &after.$($field).+) {
-                for (side, record) in [old, new].into_iter().enumerate() {
-                    found[side].extend(record.and_then(|$it| Some((Option::<&Name>::from($tenant)?.clone(), $tally))));
-                }
+                let sides = [old, new].map(|record| record.and_then(|$it| Some((Option::<&Name>::from($tenant)?, $tally))));
+                note_change(&mut found, sides);
             }
         )*};
     }
     count! {
-        machines.0: |it| &it.tenant, tally(bytes(&**it), &[
-            (Bound::LedgerBytes, MACHINE_BYTES),
-            (Bound::Processes, it.spec.resources.pids_max.into()),
-            (Bound::Addresses, it.interfaces.iter().map(|interface| interface.addresses.len() as u64).sum()),
-        ]);
-        services: |it| &it.tenant, tally(bytes(it), &[(Bound::Services, 1)]);
-        networks: |it| &it.tenant, tally(fabric::wire::encoded_len(it), &[(Bound::Networks, 1)]);
-        images: |it| &it.tenant, tally(bytes(it), &[(Bound::Images, 1), (Bound::ImageBytes, it.size_bytes.min(1 << 48))]);
-        volumes: |it| &it.tenant, tally(bytes(it), &[(Bound::VolumeCount, (!it.deleted).into())]);
+        machines.0: |it| &it.tenant, machine_tally(it);
+        services: |it| &it.tenant, tally(bytes(it), &[(Resource::Services, 1)]);
+        networks: |it| &it.tenant, tally(fabric::wire::encoded_len(it), &[(Resource::Networks, 1)]);
+        images: |it| &it.tenant, tally(bytes(it), &[(Resource::Images, 1), (Resource::ImageBytes, it.size_bytes.min(1 << 48))]);
+        volumes: |it| &it.tenant, tally(bytes(it), &[(Resource::VolumeCount, (!it.deleted).into()), (Resource::VolumeRecords, 1)]);
         volume_origins: |it| &it.tenant, tally(it.bytes(), &[]);
-        secrets: |it| &it.tenant, tally(fabric::wire::encoded_len(&**it), &[(Bound::Secrets, 1)]);
-        certificates: |it| &it.tenant, tally(fabric::wire::encoded_len(&**it), &[(Bound::Certificates, 1)]);
-        deployments: |it| &it.key.tenant, tally(bytes_of_deployment(it), &[(Bound::Projects, (!it.versions.is_empty() || it.running().is_some()).into())]);
-        domains: |it| &it.tenant, tally(0, &[(Bound::Domains, 1)]);
-        policies: |it| &it.key.tenant, tally(fabric::wire::encoded_len(&**it), &[]);
-        members: |it| &it.tenant, tally(0, &[]);
-        api_tokens: |it| &it.tenant, tally(0, &[]);
-        tenants: |it| &it.parent, tally(0, &[(Bound::Tenants, 1)]);
+        secrets: |it| &it.tenant, tally(fabric::wire::encoded_len(&**it), &[
+            (Resource::Secrets, 1),
+            (Resource::SecretBytes, it.versions.iter().map(|version| version.sealed.len() as u64).sum()),
+        ]);
+        certificates: |it| &it.tenant, tally(fabric::wire::encoded_len(&**it), &[(Resource::Certificates, 1)]);
+        deployments: |it| &it.key.tenant, tally(bytes_of_deployment(it), &[
+            (Resource::Projects, (!it.versions.is_empty() || it.running().is_some()).into()),
+            (Resource::Deployments, 1),
+        ]);
+        domains: |it| &it.tenant, tally(0, &[(Resource::Domains, 1)]);
+        policies: |it| &it.key.tenant, tally(fabric::wire::encoded_len(&**it), &[
+            (Resource::Sinks, (it.key.kind == PolicyKind::Sink).into()),
+            (Resource::VpnClients, (it.key.kind == PolicyKind::Client).into()),
+        ]);
+        members: |it| &it.tenant, tally(0, &[(Resource::Members, 1)]);
+        api_tokens: |it| &it.tenant, tally(0, &[(Resource::ApiTokens, 1)]);
+        troubles: |it| &it.key.tenant, Tally::one(Resource::Alerts);
+        tenants: |it| &it.parent, tally(0, &[(Resource::Tenants, 1)]);
+    }
+    let (old, new) = (&before.metering.lines, &after.metering.lines);
+    for difference in (!old.ptr_eq(new)).then(|| old.diff(new)).into_iter().flatten() {
+        let (side, key) = match difference {
+            DiffItem::Remove(key, _) => (0, key),
+            DiffItem::Add(key, _) => (1, key),
+            DiffItem::Update { .. } => continue,
+        };
+        // The lines of a deleted top-level tenant have no valid tenant name.
+        found[side].extend(key.tenant.parse().ok().map(|tenant| (tenant, Tally::one(Resource::UsageLines))));
     }
     found
 }
@@ -108,6 +138,8 @@ fn takes(command: &Command) -> bool {
         | CreateNetwork { .. }
         | SetNetworkFirewall { .. }
         | CreateTenant { .. } => true,
+        // A tenant at its limits must still be able to revoke a leaked token.
+        Service { .. } if command.verb() == "rotate-service-token" => false,
         Service { ask, .. } => matches!(**ask, ServiceAsk::Create(_) | ServiceAsk::Change { .. }),
         Volume(asked) => asked.named().is_some() && command.verb() != "delete-volume",
         Secret(_) => command.verb() == "set-secret",
@@ -145,39 +177,78 @@ impl State {
         envelope: &Envelope,
     ) -> Result<Outcome, Refusal> {
         let Envelope { actor, command, .. } = envelope;
-        let is_judged = self.settings.feature_level >= WALLS_LEVEL && takes(command);
+        let is_judged = self.settings.feature_level >= WALLS_LEVEL && self.is_limited(command);
         // A service that scales itself is no API token, and goes on as before there were walls.
         let token = actor.tenant.as_ref().filter(|_| !actor.subject.starts_with("service "));
         if is_judged {
             self.check_all_bytes(actor)?;
         }
-        let may_fail = is_judged && (token.is_some() || !self.walls.is_empty() || !self.domains.is_empty());
+        // A removal is exempt from the tenant's limits, but must not fill the table with new records.
+        if let Command::Deploy(deploy) = command
+            && matches!(&deploy.ask, DeployAsk::Begin(order) if order.removes)
+            && self.has_shares()
+            && token.is_some()
+            && !self.deployments.contains_key(&deploy.key)
+        {
+            self.check_one_more(&deploy.key.tenant, Resource::Deployments)?;
+        }
+        let binds_operators = self.has_shares() && matches!(command, Command::Access(_) | Command::Door { .. });
+        let may_fail =
+            is_judged && (token.is_some() || binds_operators || !self.walls.is_empty() || !self.domains.is_empty());
         // While a copy has the index, each change of it copies a part.
         let before = if may_fail { self.clone() } else { self.records() };
         let result = self.execute(entry, command, actor);
         let grown = self.count(&before);
         if may_fail && result.is_ok() {
             let judged =
-                self.check_owners(&before, token.is_some()).and_then(|()| self.check_limits(&before, &grown, token));
+                self.check_owners(&before, token.is_some()).and_then(|()| self.check_changes(&before, &grown, token));
             judged.inspect_err(|_| *self = before)?;
         }
+        if is_judged && result.is_ok() && token == actor.tenant.as_ref() {
+            self.note_requester(command, token);
+        }
         result
+    }
+
+    /// Whether limits apply to a command. A node's certificate request is limited only if it adds a record, so that a
+    /// tenant above a limit still gets renewals.
+    fn is_limited(&self, command: &Command) -> bool {
+        if let Command::Door { ask } = command
+            && let DoorAsk::Certificate { tenant, domain, ask, .. } = &**ask
+            && self.has_shares()
+            && !ask.is_of_tenants()
+        {
+            return !self.certificates.contains_key(&(tenant.clone(), domain.clone()));
+        }
+        takes(command)
+    }
+
+    /// Records who changed a service, so that the same limits apply to the machines that are created for it later.
+    fn note_requester(&mut self, command: &Command, token: Option<&Name>) {
+        let Command::Service { tenant, name, .. } = command else { return };
+        let changed = self.service(tenant, name).filter(|service| service.revision == self.revision());
+        if !self.has_shares() || changed.is_none_or(|service| service.options.requested_by.as_ref() == token) {
+            return;
+        }
+        let before = self.records();
+        if let Some(service) = self.services.get_mut(&(tenant.clone(), name.clone())) {
+            service.options.requested_by = token.cloned();
+        }
+        self.count(&before);
     }
 
     /// Brings the index up to date with what has changed since `before`. Returns the tenants whose records are new or changed.
     pub(super) fn count(&mut self, before: &State) -> Vec<Name> {
         let [old, new] = recounted(before, self);
-        for (is_new, (tenant, tally)) in old.iter().map(|it| (false, it)).chain(new.iter().map(|it| (true, it))) {
-            let step = if is_new { u64::saturating_add } else { u64::saturating_sub };
-            self.index.all_bytes = step(self.index.all_bytes, tally[Bound::LedgerBytes as usize]);
-            for name in if is_new { self.lineage(tenant) } else { before.lineage(tenant) } {
-                let had = self.tally(&name);
-                match std::array::from_fn(|at| step(had[at], tally[at])) {
-                    sum if sum == Tally::default() => _ = self.index.tallies.remove(&name),
-                    sum => _ = self.index.tallies.insert(name, sum),
-                }
-            }
+        for (tenant, tally) in old {
+            self.adjust_tallies(before.lineage(&tenant), tally, Tally::minus);
         }
+        for (tenant, tally) in &new {
+            self.adjust_tallies(self.lineage(tenant), *tally, Tally::plus);
+        }
+        // These tables also have records that count for no tenant.
+        self.index.totals[Resource::Tenants] = self.tenants.len() as u64;
+        self.index.totals[Resource::UsageLines] = self.metering.lines.len() as u64;
         if !self.walls.ptr_eq(&before.walls) {
             let nodes =
                 self.walls.values().flat_map(|walls| walls.nodes.iter().map(|node| (*node, walls.tenant.clone())));
@@ -186,55 +257,40 @@ impl State {
         new.into_iter().map(|(tenant, _)| tenant).collect()
     }
 
+    pub(super) fn adjust_tallies(&mut self, lineage: Vec<Name>, by: Tally, operation: fn(Tally, Tally) -> Tally) {
+        self.index.totals = operation(self.index.totals, by);
+        for name in lineage {
+            match operation(self.tally(&name), by) {
+                sum if sum == Tally::default() => _ = self.index.tallies.remove(&name),
+                sum => _ = self.index.tallies.insert(name, sum),
+            }
+        }
+    }
+
     /// What a tenant has, together with those below it.
     pub fn tally(&self, tenant: &Name) -> Tally {
         self.index.tallies.get(tenant).copied().unwrap_or_default()
     }
 
-    fn check_all_bytes(&self, actor: &Actor) -> Result<(), Refusal> {
-        if self.index.all_bytes < ALL_BYTES_MAX[usize::from(actor.tenant.is_none())] {
+    /// Checks the counted changes since `before` against all limits and shares.
+    pub(super) fn check_changes(&self, before: &State, changed: &[Name], token: Option<&Name>) -> Result<(), Refusal> {
+        for tenant in changed {
+            self.check_limits(tenant, token, &|name| Growth { before: before.tally(name), after: self.tally(name) })?;
+        }
+        for (old, new) in changes(&before.services, &self.services).filter(|_| self.has_shares()) {
+            new.map_or(Ok(()), |new| self.check_service_volumes(old, new, token))?;
+        }
+        Ok(())
+    }
+
+    /// The estimate by which version 0.4 limits new machines. Replicas must apply it until the cluster has shares.
+    pub(super) fn check_next_machine(&self, tenant: &Name, spec: &MachineSpec) -> Result<(), Refusal> {
+        if self.has_shares() {
             return Ok(());
         }
-        Err(Refusal::new(codes::LIMIT, "the ledger is full: only deletions are accepted")
-            .hint("delete what is not needed"))
-    }
-
-    fn check_limits(&self, before: &State, changed: &[Name], token: Option<&Name>) -> Result<(), Refusal> {
-        for name in changed.iter().flat_map(|tenant| self.lineage(tenant)) {
-            let by_token = token.is_some_and(|token| self.is_within(&name, token));
-            self.check_tally(&name, (before.tally(&name), self.tally(&name)), by_token)?;
-        }
-        Ok(())
-    }
-
-    /// Refuses a count that grows above its limit. One that is above it already may stay.
-    fn check_tally(&self, tenant: &Name, (had, has): (Tally, Tally), by_token: bool) -> Result<(), Refusal> {
-        for (at, (bound, name, _)) in Bound::ALL.into_iter().enumerate().take(Bound::COUNTED) {
-            let Some(most) = self.limit_of(tenant, bound, by_token).filter(|most| has[at] > had[at].max(*most)) else {
-                continue;
-            };
-            let shown = |count: u64| if bound.is_of_bytes() { words::bytes(count, true) } else { count.to_string() };
-            let words =
-                format!("the quota of tenant {tenant} is exceeded: {} of {} {name}", shown(has[at]), shown(most));
-            let hint = format!("delete some, or have the limit raised: smartnode tenant update NAME --limit {name}=N");
-            return Err(Refusal::new(codes::QUOTA, words).field(name, shown(has[at])).hint(hint));
-        }
-        Ok(())
-    }
-
-    /// Refuses one more machine of a tenant whose limits are reached. Caretakers make those of services, and are not judged
-    /// afterwards.
-    pub(super) fn check_next_machine(&self, tenant: &Name, spec: &MachineSpec) -> Result<(), Refusal> {
         let (processes, addresses) = (spec.resources.pids_max.into(), spec.networks.len() as u64);
-        let more = tally(
-            0,
-            &[(Bound::LedgerBytes, MACHINE_BYTES), (Bound::Processes, processes), (Bound::Addresses, addresses)],
-        );
-        for name in self.lineage(tenant).iter().filter(|name| self.walls.contains_key(*name)) {
-            let had = self.tally(name);
-            self.check_tally(name, (had, std::array::from_fn(|at| had[at].saturating_add(more[at]))), false)?;
-        }
-        Ok(())
+        let more = tally(MACHINE_BYTES as usize, &[(Resource::Processes, processes), (Resource::Addresses, addresses)]);
+        self.check_limits(tenant, None, &|name| Growth { before: self.tally(name), after: self.tally(name).plus(more) })
     }
 
     /// Refuses ports, domains and privileges that machines and services have gained since `before`, unless they may have them.

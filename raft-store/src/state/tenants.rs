@@ -103,9 +103,13 @@ impl State {
         let deployments: Vec<_> = self.deployments_of(name).map(|record| record.key.clone()).collect();
         deployments.iter().for_each(|key| self.remove_deployment(key));
         let (parent, now_ms) = (self.tenant_of(name)?.parent.clone(), self.now_ms());
+        if parent.is_some() {
+            self.trim_heirs();
+        }
         self.metering.retire(name, parent.as_ref(), now_ms);
         self.tenants.remove(name);
         self.walls.remove(name);
+        self.settings.later.require_dedicated.remove(name);
         self.forget_policies(name);
         self.forget_routes(|(tenant, _)| tenant == name);
         retain(&mut self.domains, |_, domain| domain.tenant != *name);
@@ -189,7 +193,7 @@ impl State {
     }
 
     /// Whether a tenant and all above it may use what is `wanted` in place of what they use.
-    fn check_usage(&self, tenant: &Name, wanted: impl Fn(Usage) -> Usage) -> Result<(), Refusal> {
+    pub(super) fn check_usage(&self, tenant: &Name, wanted: impl Fn(Usage) -> Usage) -> Result<(), Refusal> {
         for name in self.lineage(tenant) {
             let Some(record) = self.tenants.get(&name) else { continue };
             let used = self.usage(&name);

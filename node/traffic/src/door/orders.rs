@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fabric::codes;
 use fabric::human::with_causes;
 use fabric::model::{INTERNAL_DOMAIN, Name};
 use fabric::rpc::Refusal;
@@ -31,6 +32,8 @@ const ORDER: Duration = Duration::from_secs(300);
 const BACK_OFF: Duration = Duration::from_secs(120);
 /// The same, at most.
 const BACK_OFF_MAX: Duration = Duration::from_secs(24 * 3600);
+/// An order that exceeds its tenant's share is retried after this time.
+const DEFERRAL: Duration = Duration::from_secs(1_800);
 
 /// Of each tenant the first domain that needs a new certificate: it has none, or less than a third of its validity is left.
 /// Domains whose tenant provides the certificate are left out.
@@ -56,8 +59,14 @@ pub fn due(doors: &Doors, now_ms: u64) -> BTreeMap<&Name, &str> {
     let is_public =
         |host: &str| host.rsplit_once('.').is_some_and(|(_, last)| last != INTERNAL_DOMAIN && last != "localhost");
     let found = doors.leads.iter().rev().filter(|lead| is_public(&lead.host) && lacks(&lead.tenant, &lead.host));
+    // Domains with a record go first, so that a new one above the tenant's certificate limit cannot block renewals.
+    let has_record =
+        |tenant: &Name, host: &str| find(&doors.certificates, &(tenant.clone(), host.to_owned())).is_some();
     found.fold(BTreeMap::new(), |mut first, lead| {
-        first.insert(&lead.tenant, lead.host.as_str());
+        let chosen = first.entry(&lead.tenant).or_insert(lead.host.as_str());
+        if has_record(&lead.tenant, &lead.host) || !has_record(&lead.tenant, chosen) {
+            *chosen = &lead.host;
+        }
         first
     })
 }
@@ -125,7 +134,14 @@ async fn order(
     let ordered = loop {
         let orderer = held.orderer(cluster, acme, doors).await?;
         let thumbprint = orderer.thumbprint().to_owned();
-        ask(CertificateAsk::Order { thumbprint, for_ms: ORDER.as_millis() as u64 }).await?;
+        if let Err(refusal) = ask(CertificateAsk::Order { thumbprint, for_ms: ORDER.as_millis() as u64 }).await {
+            if refusal.code == codes::LIMIT {
+                // Shows the reason to the tenant, and stops all nodes from retrying at once.
+                let (reason, back_off_ms) = (refusal.message.clone(), DEFERRAL.as_millis() as u64);
+                ask(CertificateAsk::Fail { reason, back_off_ms }).await?;
+            }
+            return Err(refusal);
+        }
         sleep(SPREADS).await;
         let ordered = orderer.order(domain).await;
         let is_lost = ordered.as_ref().is_err_and(AcmeError::is_of_account);
@@ -243,6 +259,13 @@ mod tests {
         }
         let given = CertificateRecord { given: true, ..record(host, Some([0, 9])) };
         assert_eq!(due_at(&doors(&[host], vec![given]), 99), None, "its tenant renews it");
+    }
+
+    #[test]
+    fn renewals_go_before_new_domains() {
+        let hosts = ["a.example.org", "b.example.org", "c.example.org"];
+        let doors = doors(&hosts, vec![record(hosts[1], Some([0, 900]))]);
+        assert_eq!([0, 800].map(|now_ms| due(&doors, now_ms).into_values().next().unwrap()), hosts[..2]);
     }
 
     #[test]

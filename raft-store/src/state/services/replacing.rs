@@ -60,6 +60,7 @@ impl State {
         let (released, needed) = (old.spec.resources, new.spec.resources);
         self.check_quota(&new.tenant, &needed, Some(&released))?;
         self.check_volumes((new.id, &new.tenant), &new.spec, None)?;
+        self.check_replacement_limits(old, new)?;
         let free_on = |node| free.get(&node).copied().unwrap_or_else(|| self.free(node));
         let mut vacated = free_on(owner);
         vacated.cpu_millis = vacated.cpu_millis.saturating_add(released.cpu_millis);

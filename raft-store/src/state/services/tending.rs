@@ -17,6 +17,7 @@ use crate::codes;
 use crate::command::{Command, Outcome, PlaceItem, ServiceAsk, ServiceStep, ServiceSteps};
 use crate::limits::{REASON_BYTES_MAX, SET_ASIDE_LEVEL};
 use crate::state::clip;
+use crate::state::service_tokens::issue_if_enabled;
 
 /// Most steps in one entry.
 const STEPS_MAX: usize = 128;
@@ -47,11 +48,14 @@ impl State {
         check_revision(Some(decided.after), service.steps)?;
         let key = (tenant.clone(), name.clone());
         let mut refused = None;
+        let counts = (self.index.tallies.clone(), self.index.totals);
         for step in &decided.steps {
             if let Err(refusal) = self.take_step(&key, step) {
                 refused.get_or_insert(refusal);
             }
         }
+        // Each new machine was counted before the next one. The caller counts the whole entry again.
+        (self.index.tallies, self.index.totals) = counts;
         let now_ms = self.now_ms();
         let Some(service) = self.services.get_mut(&key) else { return Ok(Outcome::Removed) };
         service.steps += 1;
@@ -69,10 +73,11 @@ impl State {
 
     fn take_step(&mut self, key: &Key, step: &ServiceStep) -> Result<(), Refusal> {
         let (now_ms, revision) = (self.now_ms(), self.revision());
+        let token_generation = self.next_token_generation();
         match step {
             ServiceStep::Add { number, template, node, run } => {
                 let (number, template, node, run) = (*number, *template, *node, *run);
-                return self.add_member(key, ServiceMember { number, template, node, run, leaving_ms: None });
+                return self.add_within_limits(key, ServiceMember { number, template, node, run, leaving_ms: None });
             }
             ServiceStep::Place { number, candidates } => return self.place_member(key, *number, candidates),
             ServiceStep::Remove { machine } | ServiceStep::Retry { machine, .. } => {
@@ -91,7 +96,9 @@ impl State {
             ServiceStep::Settle { failure } => {
                 // The service may return to a template with other domains.
                 self.index.keep_domains(service, false);
+                let had_token = service.spec.machine.options.api;
                 if settle(service, failure.as_deref(), now_ms) {
+                    issue_if_enabled(service, had_token, token_generation, now_ms);
                     service.revision = revision;
                 }
                 self.index.keep_domains(service, true);
@@ -113,6 +120,18 @@ impl State {
             }
         }
         Ok(())
+    }
+
+    /// Adds a machine, and undoes that if it exceeds a limit of the client that last changed the service.
+    fn add_within_limits(&mut self, key: &Key, member: ServiceMember) -> Result<(), Refusal> {
+        let token = self.services.get(key).and_then(|service| service.options.requested_by.clone());
+        if !self.has_shares() || (token.is_none() && self.bounds_of(&key.0).is_none()) {
+            return self.add_member(key, member);
+        }
+        let before = self.clone();
+        self.add_member(key, member)?;
+        let changed = self.count(&before);
+        self.check_changes(&before, &changed, token.as_ref()).inspect_err(|_| *self = before)
     }
 
     /// Makes a machine of a service, unless the service has its largest number already.

@@ -1,0 +1,54 @@
+//! Shares of the order rate of the cluster's ACME account.
+//!
+//! Orders are recorded apart from certificates, so deleting a certificate or a sub-tenant does not return them.
+
+use std::sync::Arc;
+
+use fabric::model::Name;
+use fabric::rpc::Refusal;
+
+use super::resources::Resource;
+use super::shares::share_of;
+use super::{AcmeOrdersV1, State};
+use crate::codes;
+
+/// Let's Encrypt allows an account 300 orders in this time.
+const WINDOW_MS: u64 = 3 * 3_600_000;
+/// The orders that all tenants together may place per window. The rest is reserved for operators.
+const POOL: u64 = 270;
+
+impl State {
+    /// The top-level tenant that pays for a tenant's orders. None if only operators use it: it is not guarded and has
+    /// no tokens.
+    fn acme_payer(&self, tenant: &Name) -> Option<Name> {
+        let top = self.top_of(tenant);
+        let is_guarded = self.bounds_of(tenant).is_some_and(|bounds| bounds.is_guarded);
+        (self.has_shares() && (is_guarded || self.tally(&top)[Resource::ApiTokens] > 0)).then_some(top)
+    }
+
+    fn recent_acme_orders(&self) -> impl Iterator<Item = &(Name, u64)> {
+        let orders = self.metering.acme_orders.0.iter();
+        orders.filter(|(_, stamp_ms)| self.settings.at_ms.saturating_sub(*stamp_ms) < WINDOW_MS)
+    }
+
+    pub(super) fn check_acme_share(&self, tenant: &Name) -> Result<(), Refusal> {
+        let Some(top) = self.acme_payer(tenant) else { return Ok(()) };
+        let used = self.recent_acme_orders().filter(|(payer, _)| *payer == top).count() as u64;
+        let share = share_of(POOL, self.recent_acme_orders().count() as u64 - used);
+        if used < share {
+            return Ok(());
+        }
+        let message = format!("tenant {top} has used its share of ACME orders: {used} of {share} in 3 hours");
+        Err(Refusal::new(codes::LIMIT, message))
+    }
+
+    /// Counts an order towards its tenant's share, or refuses it.
+    pub(super) fn charge_acme_order(&mut self, tenant: &Name) -> Result<(), Refusal> {
+        self.check_acme_share(tenant)?;
+        if let Some(top) = self.acme_payer(tenant) {
+            let orders = self.recent_acme_orders().cloned().chain([(top, self.settings.at_ms)]).collect();
+            self.metering.acme_orders = Arc::new(AcmeOrdersV1(orders));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,91 @@
+//! The resources that the ledger counts per tenant.
+
+use std::ops::{Index, IndexMut};
+
+use fabric::model::Bound;
+
+/// From this feature level on, tenants have shares, and the machines of services pass the same check as commands.
+pub(super) const SHARES_LEVEL: u32 = 5;
+
+/// Something that the ledger counts per tenant. The first variants are the counted [`Bound`]s, in the same order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Resource {
+    Services,
+    Networks,
+    Addresses,
+    Domains,
+    Certificates,
+    Secrets,
+    Images,
+    ImageBytes,
+    VolumeCount,
+    Projects,
+    Tenants,
+    Processes,
+    LedgerBytes,
+    Machines,
+    Members,
+    ApiTokens,
+    Sinks,
+    VpnClients,
+    SecretBytes,
+    /// Includes deleted volumes that a node still stores.
+    VolumeRecords,
+    /// Includes apps, and projects that were removed recently.
+    Deployments,
+    Alerts,
+    UsageLines,
+}
+
+const RESOURCES: usize = Resource::UsageLines as usize + 1;
+
+/// An amount of each counted resource.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Tally([u64; RESOURCES]);
+
+impl Tally {
+    /// The amount that counts towards a limit; none if nodes enforce that limit.
+    pub fn used(&self, bound: Bound) -> Option<u64> {
+        self.0[..Bound::COUNTED].get(bound as usize).copied()
+    }
+
+    pub(super) fn plus(self, other: Tally) -> Tally {
+        self.combine(other, u64::saturating_add)
+    }
+
+    pub(super) fn minus(self, other: Tally) -> Tally {
+        self.combine(other, u64::saturating_sub)
+    }
+
+    pub(super) fn times(self, factor: u64) -> Tally {
+        self.combine(Tally([factor; RESOURCES]), u64::saturating_mul)
+    }
+
+    fn combine(mut self, other: Tally, operation: fn(u64, u64) -> u64) -> Tally {
+        for (own, other) in self.0.iter_mut().zip(other.0) {
+            *own = operation(*own, other);
+        }
+        self
+    }
+
+    /// One unit of a resource, and nothing else.
+    pub(super) fn one(resource: Resource) -> Tally {
+        let mut tally = Tally::default();
+        tally[resource] = 1;
+        tally
+    }
+}
+
+impl Index<Resource> for Tally {
+    type Output = u64;
+
+    fn index(&self, resource: Resource) -> &u64 {
+        &self.0[resource as usize]
+    }
+}
+
+impl IndexMut<Resource> for Tally {
+    fn index_mut(&mut self, resource: Resource) -> &mut u64 {
+        &mut self.0[resource as usize]
+    }
+}

@@ -1,0 +1,181 @@
+//! The check of tenant limits, and of each top-level tenant's share of the cluster-wide tables.
+//!
+//! Only growth is refused, so a tenant that is above a limit keeps what it has.
+
+use fabric::limits::{ACCESS_MAX, ACCESS_OF_TENANT_MAX, IMAGES_MAX, MACHINES_MAX, NETWORKS_MAX, TENANTS_MAX};
+use fabric::model::{Bound, Name};
+use fabric::rpc::Refusal;
+
+use super::resources::{Resource, SHARES_LEVEL, Tally};
+use super::{State, words};
+use crate::codes;
+use crate::command::Actor;
+
+/// A cluster-wide table that tenants share.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SharedTable {
+    pub resource: Resource,
+    /// Plural noun for messages.
+    pub noun: &'static str,
+    /// The part that all tenants together may fill. The rest is reserved for operators.
+    pub pool: u64,
+}
+
+/// A table of which a tenth is reserved.
+const fn table(resource: Resource, noun: &'static str, capacity: usize) -> SharedTable {
+    SharedTable { resource, noun, pool: (capacity - capacity / 10) as u64 }
+}
+
+/// The size of all tenants' records at which tokens can only delete.
+const LEDGER_POOL_BYTES: u64 = 512 << 20;
+/// The size at which operators can only delete. A new voter accepts a snapshot of at most 1 GiB.
+const LEDGER_BYTES_MAX: u64 = 768 << 20;
+
+/// Tables without a capacity of their own are bounded by the ledger's size. Changing a number needs a feature level.
+pub(super) const SHARED_TABLES: [SharedTable; 17] = [
+    table(Resource::Machines, "machines", MACHINES_MAX),
+    table(Resource::Services, "services", super::services::SERVICES_MAX),
+    table(Resource::Networks, "networks", NETWORKS_MAX),
+    table(Resource::Certificates, "certificates", super::certificates::CERTIFICATES_MAX),
+    table(Resource::Secrets, "secrets", super::secrets::SECRETS_MAX),
+    table(Resource::SecretBytes, "secret storage", super::secrets::BYTES_MAX),
+    table(Resource::Images, "images", IMAGES_MAX),
+    table(Resource::VolumeRecords, "volumes and snapshots", super::volumes::VOLUMES_MAX),
+    table(Resource::Deployments, "projects and apps", super::deployments::DEPLOYMENTS_MAX),
+    table(Resource::Tenants, "tenants", TENANTS_MAX),
+    table(Resource::Members, "members", ACCESS_MAX),
+    table(Resource::ApiTokens, "API tokens", ACCESS_MAX),
+    table(Resource::Sinks, "sinks", super::SINKS_MAX),
+    table(Resource::VpnClients, "VPN clients", super::VPN_CLIENTS_MAX),
+    table(Resource::Alerts, "alerts", super::TROUBLES_MAX),
+    table(Resource::UsageLines, "usage lines", super::metering::LINES_MAX[1]),
+    SharedTable { resource: Resource::LedgerBytes, noun: "ledger space", pool: LEDGER_POOL_BYTES },
+];
+
+/// Half of what other tenants leave of a pool, so that one tenant can never fill it.
+pub(super) fn share_of(pool: u64, others: u64) -> u64 {
+    pool.saturating_sub(others) / 2
+}
+
+/// The use of a tenant and its sub-tenants around a change.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Growth {
+    pub before: Tally,
+    pub after: Tally,
+}
+
+fn amount(value: u64, is_bytes: bool, round_up: bool) -> String {
+    if is_bytes { words::bytes(value, round_up) } else { value.to_string() }
+}
+
+impl State {
+    pub(super) fn has_shares(&self) -> bool {
+        self.settings.feature_level >= SHARES_LEVEL
+    }
+
+    /// Checks a change against the limits of a tenant and its ancestors, and against the top-level tenant's shares.
+    /// `token` is the tenant of the requesting token; none for operators.
+    pub(super) fn check_limits(
+        &self,
+        tenant: &Name,
+        token: Option<&Name>,
+        growth_of: &dyn Fn(&Name) -> Growth,
+    ) -> Result<(), Refusal> {
+        let lineage = self.lineage(tenant);
+        for name in &lineage {
+            let by_token = token.is_some_and(|token| self.is_within(name, token));
+            self.check_own_limits(name, growth_of(name), by_token)?;
+        }
+        let Some(top) = lineage.last().filter(|_| self.has_shares()) else { return Ok(()) };
+        let growth = growth_of(top);
+        // Nodes create tokens at logins and order certificates with an operator's rights, but on a tenant's behalf.
+        let applies = |table: &&SharedTable| {
+            token.is_some() || matches!(table.resource, Resource::ApiTokens | Resource::Certificates)
+        };
+        for table in SHARED_TABLES.iter().filter(|table| growth.after[table.resource] > growth.before[table.resource]) {
+            check_access_limit(top, table, growth.after[table.resource])?;
+            if applies(&table) {
+                self.check_share(top, table, growth.after[table.resource])?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_own_limits(&self, tenant: &Name, growth: Growth, by_token: bool) -> Result<(), Refusal> {
+        for (bound, name, _) in Bound::ALL {
+            let Some(used) = growth.after.used(bound).filter(|used| Some(*used) > growth.before.used(bound)) else {
+                continue;
+            };
+            let Some(limit) = self.limit_of(tenant, bound, by_token).filter(|limit| used > *limit) else { continue };
+            // Rounding in opposite directions keeps the two numbers distinct.
+            let used = amount(used, bound.is_of_bytes(), true);
+            let limit = amount(limit, bound.is_of_bytes(), !self.has_shares());
+            let message = format!("the quota of tenant {tenant} is exceeded: {used} of {limit} {name}");
+            let hint = format!("delete some, or have the limit raised: smartnode tenant update NAME --limit {name}=N");
+            return Err(Refusal::new(codes::QUOTA, message).field(name, used).hint(hint));
+        }
+        Ok(())
+    }
+
+    fn check_share(&self, top: &Name, table: &SharedTable, used: u64) -> Result<(), Refusal> {
+        let SharedTable { resource, noun, pool } = *table;
+        let share = share_of(pool, self.index.totals[resource].saturating_sub(self.tally(top)[resource]));
+        if used <= share {
+            return Ok(());
+        }
+        let is_bytes = matches!(resource, Resource::LedgerBytes | Resource::SecretBytes);
+        let (used, share) = (amount(used, is_bytes, true), amount(share, is_bytes, false));
+        let message = format!("tenant {top} would exceed its share of the cluster's {noun}: {used} of {share}");
+        Err(Refusal::new(codes::LIMIT, message).hint("delete unused ones, or contact an operator"))
+    }
+
+    /// Checks that a tenant's share of one table has space for another record.
+    pub(super) fn check_one_more(&self, tenant: &Name, resource: Resource) -> Result<(), Refusal> {
+        let Some(table) = SHARED_TABLES.iter().find(|table| table.resource == resource) else { return Ok(()) };
+        let top = self.top_of(tenant);
+        let used = self.tally(&top)[resource] + 1;
+        check_access_limit(&top, table, used)?;
+        self.check_share(&top, table, used)
+    }
+
+    /// Returns a filter that admits new alerts, given by their tenants, while they fit into the shares. The leader
+    /// applies it before writing, because it would retry a refused alert indefinitely.
+    pub fn alert_filter(&self) -> impl FnMut(Option<&Name>) -> bool + use<> {
+        let mut state = self.clone();
+        move |tenant| {
+            let Some(tenant) = tenant else { return true };
+            let fits = state.check_one_more(tenant, Resource::Alerts).is_ok();
+            if fits {
+                state.adjust_tallies(state.lineage(tenant), Tally::one(Resource::Alerts), Tally::plus);
+            }
+            fits
+        }
+    }
+
+    pub(super) fn check_all_bytes(&self, actor: &Actor) -> Result<(), Refusal> {
+        let used = self.index.totals[Resource::LedgerBytes];
+        let limit = if actor.tenant.is_some() { LEDGER_POOL_BYTES } else { LEDGER_BYTES_MAX };
+        if used < limit {
+            return Ok(());
+        }
+        let size = match self.has_shares() {
+            true => format!(" ({} of {})", words::bytes(used, true), words::bytes(limit, false)),
+            false => String::new(),
+        };
+        Err(Refusal::new(codes::LIMIT, format!("the ledger is full{size}: only deletions are accepted"))
+            .hint("delete what is not needed"))
+    }
+}
+
+/// The fixed limit on the members and tokens of a top-level tenant.
+fn check_access_limit(top: &Name, table: &SharedTable, used: u64) -> Result<(), Refusal> {
+    let hint = match table.resource {
+        _ if used <= ACCESS_OF_TENANT_MAX as u64 => return Ok(()),
+        Resource::Members => "remove a member first: smartnode member remove NAME",
+        Resource::ApiTokens => "revoke a token first: smartnode token revoke ID",
+        _ => return Ok(()),
+    };
+    let noun = table.noun;
+    let message = format!("too many {noun} in tenant {top} and its sub-tenants: {used} of {ACCESS_OF_TENANT_MAX}");
+    Err(Refusal::new(codes::LIMIT, message).hint(hint))
+}

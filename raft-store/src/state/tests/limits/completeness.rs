@@ -1,0 +1,124 @@
+//! Fails when a command, a limit or a table is added without a decision about tenant limits.
+#![expect(clippy::disallowed_methods, reason = "reads the sources")]
+
+use std::collections::BTreeSet;
+
+use super::*;
+
+/// Command variants that add nothing that a limit counts, apart from a status of bounded size.
+const NO_GROWTH: &[(&str, &str)] = &[
+    ("Command", "InitCluster AdmitNode UpdateNode RemoveNode PlanAbsence EndAbsence CreateToken RevokeToken AddCa"),
+    ("Command", "SetFeatureLevel Setting SetQuota DeleteTenant DeleteImage DeleteNetwork SetDesired RestartMachine"),
+    ("Command", "Forget ForgetLost Place Confirm Failed Ended Release Takeover UseDisk"),
+    ("Command", "MoveBegin MoveSwitch MoveAbort MoveMeasured"),
+    ("AccessAsk", "RemoveMember RevokeToken"),
+    ("CertificateAsk", "Delete Deliver"),
+    ("DeployAsk", "Claim End Cancel"),
+    ("DoorAsk", "Account"),
+    ("GroupAction", "Restore"),
+    ("PolicyAsk", "Delete Test Note Carry Report"),
+    ("SecretAsk", "Delete Rotate Reseal"),
+    ("ServiceAsk", "Delete"),
+    ("ServiceStep", "Retire Remove Settle Retry End Place"),
+    ("VolumeCommand", "Restore Delete Settle Forget BackedUp Lost Resume Rehome PassRetention Damaged Repair"),
+    ("WallAsk", "Change Dedicate Door Lapse Release Enter RequireDedicated"),
+];
+/// Reports by nodes, which have their own tests in `shares`.
+const REPORTS: [&str; 3] = ["Command::Trouble", "PolicyAsk::Usage", "CertificateAsk::Fail"];
+
+fn source(path: &str) -> String {
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    match std::fs::read_dir(&path) {
+        Ok(files) => files.map(|file| read(file.unwrap().path())).collect(),
+        Err(_) => read(path),
+    }
+}
+
+fn identifier(text: &str) -> &str {
+    text.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap()
+}
+
+/// The variants or fields of a type.
+fn members<'a>(source: &'a str, declaration: &str) -> Vec<&'a str> {
+    let (_, body) = source.split_once(&format!("{declaration} {{\n")).expect(declaration);
+    let lines = body.lines().take_while(|line| *line != "}").filter_map(|line| line.strip_prefix("    "));
+    let names = lines.map(|line| identifier(line.trim_start_matches("pub ").trim_start_matches("pub(crate) ")));
+    names.filter(|name| !name.is_empty()).collect()
+}
+
+/// The variants of a command and of the requests inside it, as `Type::Variant`.
+fn variants(command: &Command) -> Vec<String> {
+    let mut found = Vec::new();
+    let mut add = |kind: &str, value: &dyn Debug| found.push(format!("{kind}::{}", identifier(&format!("{value:?}"))));
+    add("Command", command);
+    match command {
+        Command::Access(ask) => add("AccessAsk", ask),
+        Command::Deploy(deploy) => add("DeployAsk", &deploy.ask),
+        Command::Policy(ask) => add("PolicyAsk", ask),
+        Command::Secret(ask) => add("SecretAsk", ask),
+        Command::Wall(ask) => add("WallAsk", ask),
+        Command::Door { ask } => {
+            add("DoorAsk", ask);
+            if let DoorAsk::Certificate { ask, .. } = &**ask {
+                add("CertificateAsk", ask);
+            }
+        }
+        Command::Service { ask, .. } => {
+            add("ServiceAsk", ask);
+            if let ServiceAsk::Tend(decided) = &**ask {
+                decided.steps.iter().for_each(|step| add("ServiceStep", step));
+            }
+        }
+        Command::Volume(ask) => {
+            add("VolumeCommand", ask);
+            if let VolumeCommand::Group(group) = &**ask {
+                add("GroupAction", &group.action);
+            }
+        }
+        _ => {}
+    }
+    found
+}
+
+#[test]
+fn every_command_is_a_way_or_adds_nothing() {
+    let mut known: BTreeSet<String> = ways::all(&world()).iter().flat_map(|way| variants(&way.command)).collect();
+    known.extend(REPORTS.map(str::to_owned));
+    let (source, mut declared) = (source("src/command.rs") + &source("src/command"), BTreeSet::new());
+    for (kind, names) in NO_GROWTH {
+        known.extend(names.split(' ').map(|name| format!("{kind}::{name}")));
+        declared.extend(members(&source, &format!("enum {kind}V1")).iter().map(|name| format!("{kind}::{name}")));
+    }
+    let unlisted: Vec<_> = declared.symmetric_difference(&known).collect();
+    assert!(unlisted.is_empty(), "add these to ways.rs or to NO_GROWTH: {unlisted:?}");
+}
+
+#[test]
+fn every_limit_has_a_way() {
+    let (ways, model, resources) =
+        (ways::all(&world()), source("../fabric/src/model"), source("src/state/resources.rs"));
+    let (bounds, resources) = (members(&model, "enum BoundV1"), members(&resources, "enum Resource"));
+    assert_eq!(bounds[..Bound::COUNTED], resources[..Bound::COUNTED]);
+    let on_nodes = ["MachineDiskBytes", "NodeDiskBytes", "Requests", "TrafficBytes"];
+    assert_eq!(bounds[Bound::COUNTED..], on_nodes, "a limit that nodes enforce needs a cluster test");
+    for limit in resources.into_iter().chain(members(&model, "enum LimitV1")) {
+        assert!(caps().iter().any(|cap| cap.resource() == limit), "{limit} is not limited");
+        let is_reported = ["Alerts", "UsageLines"].contains(&limit);
+        assert!(is_reported || ways.iter().any(|way| way.increases(limit)), "no way increases {limit}");
+    }
+}
+
+#[test]
+fn every_table_is_counted_or_cannot_be_filled_by_tenants() {
+    let of_operators = "settings cas nodes absences placed tombstones former_nodes tokens accounts secret_keys";
+    // One record per tenant; tested in `shares`; rings that drop their oldest record; derived data.
+    let others = "walls metering audit idempotency idempotency_order index";
+    let (state, counting) = (source("src/state/mod.rs"), source("src/state/tally.rs"));
+    let counted: Vec<_> =
+        counting.lines().filter(|it| it.contains(": |it| ")).map(|it| identifier(it.trim())).collect();
+    for table in members(&state, "struct State") {
+        let is_exempt = of_operators.split(' ').chain(others.split(' ')).any(|exempt| exempt == table);
+        assert!(is_exempt || counted.contains(&table), "count the table {table} in tally.rs");
+    }
+}

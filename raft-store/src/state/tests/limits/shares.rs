@@ -1,0 +1,129 @@
+//! One tenant cannot fill a cluster-wide table.
+
+use fabric::limits::ACCESS_MAX;
+
+use super::ways::order_certificate;
+use super::*;
+
+fn new_token(n: u64, tenant: Option<&str>) -> Command {
+    let role = if tenant.is_some() { AccessRole::Viewer } else { AccessRole::Operator };
+    access(AccessAsk::CreateToken(ApiTokenOrder { id: TokenId(n.to_be_bytes()), ..api_token(0, tenant, role) }))
+}
+
+/// Sends commands until one is refused. Returns the number accepted and the message.
+fn exhaust(state: &mut State, command: impl Fn(u64) -> Command) -> (u64, String) {
+    (0..2_000).find_map(|n| Some((n, apply(state, command(n)).err()?))).expect("a refusal")
+}
+
+fn alternating(n: u64) -> &'static str {
+    ["top", "default"][n as usize % 2]
+}
+
+#[test]
+fn tokens_and_members_count_together_with_sub_tenants() {
+    let state = &mut world().state;
+    let refusal = |noun| (1_000, format!("too many {noun} in tenant top and its sub-tenants: 1001 of 1000"));
+    assert_eq!(exhaust(state, |n| new_token(n, Some(alternating(n)))), refusal("API tokens"));
+    assert_eq!(
+        exhaust(state, |n| put_member(alternating(n), &format!("m{n}"), AccessRole::Viewer)),
+        refusal("members")
+    );
+    apply(state, new_token(5_000, Some("other"))).unwrap();
+    apply(state, put_member("top", "m0", AccessRole::Admin)).unwrap();
+    state.check_invariants().unwrap();
+}
+
+#[test]
+fn a_token_table_filled_before_the_upgrade_admits_operators_and_replacements() {
+    let state = &mut world().state;
+    apply(state, new_token(0, Some("default"))).unwrap();
+    let first = state.api_tokens[&TokenId([0; 8])].clone();
+    for id in (1..ACCESS_MAX as u64).map(|n| TokenId(n.to_be_bytes())) {
+        state.api_tokens.insert(id, ApiTokenRecord { id, expires_ms: u64::MAX, ..first.clone() });
+    }
+    state.rebuild_index();
+    apply(state, new_token(20_000, None)).unwrap();
+    assert!(apply(state, new_token(20_001, Some("top"))).is_err());
+    state.settings.at_ms = first.expires_ms;
+    assert_eq!(exhaust(state, |n| new_token(30_000 + n, Some("top"))).0, 1);
+    assert_eq!(state.api_tokens.len(), ACCESS_MAX + 1);
+    state.check_invariants().unwrap();
+}
+
+#[test]
+fn operators_can_use_the_reserve() {
+    let state = &mut world().state;
+    state.index.totals[Resource::Services] = 9_000;
+    let message = apply(state, create_service("web", 0)).unwrap_err();
+    assert_eq!(message, "tenant top would exceed its share of the cluster's services: 1 of 0");
+    as_operator(state, create_service("web", 0)).unwrap();
+}
+
+#[test]
+fn a_removal_ignores_limits_but_adds_no_record_beyond_the_share() {
+    let state = &mut world().state;
+    let down = |project, n| deploy(project, DeployAsk::Begin(NewOrder { removes: true, ..begin_order(n, 0) }));
+    Cap::Limit(Bound::Projects).set(state, "top", 0);
+    apply(state, down("a", 1)).unwrap();
+    state.index.totals[Resource::Deployments] = 9_000;
+    assert!(apply(state, down("b", 2)).unwrap_err().contains("projects and apps"));
+}
+
+#[test]
+fn one_tenants_alerts_leave_space_for_others() {
+    let state = &mut world().state;
+    apply(state, trouble("db", true)).unwrap();
+    let mut fits = state.alert_filter();
+    let admitted = ["default", "top", "other"].map(|it| (0..1_000).filter(|_| fits(Some(&name(it)))).count());
+    assert_eq!((admitted, fits(None)), ([449, 0, 225], true));
+}
+
+#[test]
+fn usage_beyond_the_share_is_billed_on_one_line() {
+    let state = &mut world().state;
+    apply(state, usage(1, "top", 0)).unwrap();
+    for (batch, tenant) in [(2, "default"), (3, "other")] {
+        state.index.totals[Resource::UsageLines] = 269_998;
+        apply(state, usage(batch, tenant, 0)).unwrap();
+    }
+    let lines: Vec<_> = state.metering.lines.keys().map(|key| format!("{} {}", key.tenant, key.name)).collect();
+    assert_eq!(lines, ["default (others)", "other web", "top web"]);
+}
+
+#[test]
+fn deleting_many_sub_tenants_does_not_evict_those_of_others() {
+    let state = &mut world().state;
+    let heir = |n: u64| (name(&format!("t{n}")), (name(if n == 0 { "other" } else { "top" }), n));
+    state.metering.heirs.extend((0..10_000).map(heir));
+    let parent = Some(name("top"));
+    apply(state, Command::CreateTenant { name: name("sub"), parent, quota: Quota::default() }).unwrap();
+    apply(state, Command::DeleteTenant { name: name("sub"), expected_revision: None }).unwrap();
+    assert_eq!(["t0", "t1", "sub"].map(|it| state.metering.heirs.contains_key(&name(it))), [true, false, true]);
+}
+
+#[test]
+fn acme_orders_are_shared_and_deferred() {
+    let state = &mut world().state;
+    let (accepted, reason) = exhaust(state, |n| order_certificate(alternating(n), "a.example"));
+    assert_eq!((accepted, &*reason), (135, "tenant top has used its share of ACME orders: 135 of 135 in 3 hours"));
+    apply(state, certify("top", "a.example", CertificateAsk::Delete)).unwrap();
+    assert_eq!(apply(state, order_certificate("top", "a.example")), Err(reason.clone()));
+
+    let defer =
+        |tenant, domain| certify(tenant, domain, CertificateAsk::Fail { reason: reason.clone(), back_off_ms: 9 });
+    apply(state, defer("top", "a.example")).unwrap();
+    let record = state.certificate_for(&name("top"), "a.example").unwrap();
+    assert_eq!((record.trouble.as_ref(), record.not_before_ms), (Some(&reason), state.now_ms() + 9));
+    assert!(apply(state, defer("other", "b.example")).is_err(), "this tenant has orders left");
+    Cap::Limit(Bound::Certificates).set(state, "top", 0);
+    assert!(apply(state, defer("top", "c.example")).unwrap_err().ends_with("3 of 0 certificates"));
+
+    assert_eq!(exhaust(state, |_| order_certificate("other", "b.example")).0, 67);
+    state.walls.remove(&name("other"));
+    apply(state, order_certificate("other", "b.example")).expect("an unguarded tenant without tokens is exempt");
+
+    state.settings.at_ms += 3 * HOUR_MS;
+    Cap::Limit(Bound::LedgerBytes).set(state, "top", 0);
+    apply(state, order_certificate("top", "a.example")).expect("limits do not prevent renewals");
+    assert_eq!(state.metering.acme_orders.0.len(), 1);
+}
