@@ -19,7 +19,8 @@ use tokio::time::timeout;
 use tower::ServiceExt;
 
 use super::backend::{Backend, Caller, Rights};
-use super::extract::not_understood;
+use super::denials::RequestTrace;
+use super::extract::parse_body;
 use super::failure::Failure;
 use super::gate::{read_body, redacted};
 use super::handlers::{Shared, service};
@@ -49,7 +50,12 @@ where
     let inside = Arc::new(ServiceApi { router, backend, knows });
     let answer = service_fn(|request| {
         let inside = inside.clone();
-        async move { Ok::<_, Infallible>(inside.answer(request).await.unwrap_or_else(IntoResponse::into_response)) }
+        async move {
+            let mut trace = RequestTrace::of(&request);
+            let response = inside.answer(request, &mut trace).await.unwrap_or_else(IntoResponse::into_response);
+            trace.finish(&*inside.backend, &response, &|| "machine".to_owned());
+            Ok::<_, Infallible>(response)
+        }
     });
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
@@ -63,13 +69,16 @@ where
 }
 
 impl ServiceApi {
-    async fn answer(&self, request: Request<Incoming>) -> Result<Response<Body>, Failure> {
+    async fn answer(&self, request: Request<Incoming>, trace: &mut RequestTrace) -> Result<Response<Body>, Failure> {
         let token = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
         let token = token.ok_or_else(|| {
             Failure::new("unauthenticated", "this port needs the token of a service")
                 .hint("send Authorization: Bearer with the content of /run/secrets/smartnode-token")
         })?;
         let (tenant, service) = (self.knows)(token.trim())?;
+        let caller = Caller::new(format!("service {tenant}/{service}"), Rights::Tenant(tenant.clone()));
+        trace.caller = Some(caller.clone());
+        self.backend.pace_service_request(&tenant).await?;
         let (mut parts, body) = request.into_parts();
         if parts.uri.path() != format!("/v1/tenants/{tenant}/services/{service}") {
             return Err(Failure::denied(format!("this token is for the service {service} alone"))
@@ -84,8 +93,6 @@ impl ServiceApi {
             }
             _ => return Err(no_more("be asked for that")),
         };
-        let subject = format!("service {tenant}/{service}");
-        let caller = Caller::new(subject, Rights::Tenant(tenant));
         parts.extensions.insert(caller.clone());
         let what = format!("{} {}", parts.method, parts.uri.path());
         match timeout(API_REQUEST_TIMEOUT, self.router.clone().oneshot(Request::from_parts(parts, body))).await {
@@ -103,7 +110,7 @@ fn no_more(what: &str) -> Failure {
 
 /// Refuses a change of anything but the number of machines.
 fn check(body: &[u8]) -> Result<(), Failure> {
-    let asked: UpdateService = serde_json::from_slice(body).map_err(|error| not_understood(&error))?;
+    let asked: UpdateService = parse_body(body, API_JSON_ALLOWANCE_BYTES)?;
     match asked.spec.keys().find(|field| !OWN.contains(&field.as_str())) {
         Some(field) => Err(no_more(&format!("change its {field}"))),
         None if asked.pull => Err(no_more("change its image")),

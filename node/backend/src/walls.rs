@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fabric::model::{Bound, Fence, Limit, MachineRecord, Name, Quota, Subnet, TenantRecord};
+use fabric::model::{Bound, Fence, Limit, MachineRecord, Name, Quota, TenantRecord};
 use futures_util::stream::BoxStream;
 use raft_store::command::{Command, Entrance, TenantChange, WallAsk};
 use smartnode_api::backend::*;
@@ -27,6 +27,11 @@ fn command(ask: WallAsk) -> Command {
     Command::Wall(Box::new(ask))
 }
 
+fn rate_exceeded(kind: &str, per_second: u64) -> Failure {
+    Failure::new("busy", format!("too many {kind}s: the tenant's `requests` limit allows {per_second} per second"))
+        .hint("retry in a few seconds")
+}
+
 fn texts<T: ToString>(items: impl IntoIterator<Item = T>) -> Vec<String> {
     items.into_iter().map(|item| item.to_string()).collect()
 }
@@ -35,7 +40,7 @@ impl NodeBackend {
     /// The party of a caller; none for operators.
     fn party_of(&self, caller: &Caller) -> Option<Party> {
         match &caller.rights {
-            Rights::Tenant(tenant) if caller.token.is_some() => Some(self.party(tenant)),
+            Rights::Tenant(tenant) => Some(self.party(tenant)),
             _ => None,
         }
     }
@@ -43,13 +48,8 @@ impl NodeBackend {
     /// Waits until a caller may write to the ledger again.
     pub(super) async fn turn_to_write(&self, caller: &Caller) -> Result<()> {
         let Some(Party { name, per_second: Some(requests) }) = self.party_of(caller) else { return Ok(()) };
-        match self.writes.wait(&name, requests / REQUESTS_OF_WRITE).await {
-            true => Ok(()),
-            false => {
-                Err(Failure::new("busy", "the tokens of this tenant write too much")
-                    .hint("wait a moment, then ask again"))
-            }
-        }
+        let per_second = (requests / REQUESTS_OF_WRITE).max(1);
+        if self.writes.wait(&name, per_second).await { Ok(()) } else { Err(rate_exceeded("write", per_second)) }
     }
 
     /// Refuses one more operation of a caller whose tenant has its share of them.
@@ -83,9 +83,9 @@ impl NodeBackend {
     /// The addresses that this node asks for a tenant.
     pub(super) fn reach_of_tenant(&self, tenant: &Name) -> Reach {
         let opened = self.cluster.ledger.read(|state| state.bounds_of(tenant)).map(|bounds| bounds.reach);
-        let nodes =
-            self.addresses_of_nodes().into_iter().map(|ip| Subnet::around(ip, if ip.is_ipv4() { 32 } else { 128 }));
-        Reach::Within(Arc::new(Fence::new(nodes.chain(netvirt::switch::own_subnets()), opened.unwrap_or_default())))
+        let mut fence = Fence::new(netvirt::switch::own_subnets(), opened.unwrap_or_default());
+        fence.forbidden.extend(self.addresses_of_nodes().iter().map(IpAddr::to_canonical));
+        Reach::Within(Arc::new(fence))
     }
 }
 
@@ -95,16 +95,14 @@ impl WallBackend for NodeBackend {
         self.cluster.ledger.read(|state| {
             let (tally, bounds, own) = (state.tally(tenant), state.bounds_of(tenant), state.walls_of(tenant));
             let limit = |(bound, name, _): (Bound, &str, _)| {
-                (
-                    name.to_owned(),
-                    TenantLimit { most: state.limit_of(tenant, bound, true), used: tally.get(bound as usize).copied() },
-                )
+                (name.to_owned(), TenantLimit { most: state.limit_of(tenant, bound, true), used: tally.used(bound) })
             };
             Walls {
                 guarded: bounds.as_ref().is_some_and(|bounds| bounds.is_guarded),
                 limits: Bound::ALL.map(limit).into(),
                 ports: texts(state.ports_of(tenant)),
                 reach: texts(bounds.iter().flat_map(|bounds| &bounds.reach)),
+                require_dedicated: state.requires_dedicated(tenant),
                 nodes: texts(own.nodes.iter().filter_map(|node| Some(&state.nodes.get(node)?.name))),
             }
         })
@@ -117,17 +115,29 @@ impl WallBackend for NodeBackend {
         })
     }
 
+    async fn pace_service_request(&self, tenant: &Name) -> Result<()> {
+        let Party { name, per_second: Some(rate) } = self.party(tenant) else { return Ok(()) };
+        if self.service_requests.wait(&name, rate).await { Ok(()) } else { Err(rate_exceeded("request", rate)) }
+    }
+
     async fn change_walls(
         &self,
         write: &Write,
         (name, new): (&Name, Option<Option<Name>>),
         quota: Vec<Limit>,
-        WallChange { limits, ports, reach, is_guarded }: WallChange,
+        WallChange { limits, ports, reach, is_guarded, require_dedicated }: WallChange,
     ) -> Result<TenantRecord> {
+        if matches!(new, Some(Some(_))) || self.cluster.ledger.read(|state| state.top_of(name) != *name) {
+            super::protections::check_subtenant_limits(&limits)?;
+        }
         let (tenant, change) = (name.clone(), TenantChange { quota: quota.clone(), limits, ports, reach, is_guarded });
-        let ask = match new.clone() {
-            Some(parent) => WallAsk::Create { tenant, parent, change },
-            None => WallAsk::Change { tenant, change, expected_revision: write.if_revision },
+        let expected_revision = write.if_revision;
+        let ask = match (new.clone(), require_dedicated) {
+            (Some(parent), _) => WallAsk::Create { tenant, parent, change },
+            (None, None) => WallAsk::Change { tenant, change, expected_revision },
+            (None, Some(required)) => {
+                WallAsk::RequireDedicated { required, tenant, change: Box::new(change), expected_revision }
+            }
         };
         let outcome = self.write(write, command(ask)).await?;
         // After a dry run there is no record, or it has the old limits.
@@ -139,9 +149,11 @@ impl WallBackend for NodeBackend {
         Ok(record)
     }
 
-    async fn dedicate(&self, write: &Write, node: &str, tenant: Option<Name>) -> Result<()> {
+    async fn dedicate(&self, write: &Write, node: &str, tenant: Option<Name>) -> Result<Vec<String>> {
+        self.cluster.ledger.linearizable().await?;
         let node = views::find_node(&self.cluster, node)?.id;
-        self.write(write, command(WallAsk::Dedicate { node, tenant })).await.map(drop)
+        let warnings = self.cluster.ledger.read(Clone::clone).dedication_warnings(node, tenant.as_ref());
+        self.write(write, command(WallAsk::Dedicate { node, tenant })).await.map(|_| warnings)
     }
 
     async fn owned_domains(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<OwnedDomain>> {

@@ -178,6 +178,7 @@ impl Up {
                 false => notes.push(format!("service {name} is no longer in the file: up --remove-orphans deletes it")),
             }
         }
+        notes.extend(work.limit_note(&plan.services, if self.options.remove_orphans { &orphans } else { &[] }));
         let folders =
             Filling { job: *job, plan: &plan, images: &images, there: &volumes, machines: &machines }.planned();
         let mounts = plan.services.into_iter().map(|service| (service.name, service.machine.volumes)).collect();
@@ -260,7 +261,20 @@ fn check_images(plan: &Plan, images: &Images, before: &[Present]) -> Result<()> 
 
 async fn missing_networks<'a>(job: &Job<'_>, plan: &'a Plan) -> Result<Vec<&'a plan::Network>> {
     let there: Vec<Network> = job.list("networks", None).await?;
+    let is_internal = |existing: &&Network| plan.networks.iter().any(|it| it.internal && it.name == existing.name);
+    there.iter().filter(is_internal).try_for_each(check_internal)?;
     Ok(plan.networks.iter().filter(|network| there.iter().all(|there| there.name != network.name)).collect())
+}
+
+/// `up` never changes an existing network, so `internal: true` must already be in effect.
+fn check_internal(network: &Network) -> Result<()> {
+    let (name, rules) = (&network.name, closed_firewall(&network.subnets));
+    if rules.last().is_some_and(|deny_egress| network.firewall.contains(deny_egress)) {
+        return Ok(());
+    }
+    let failure = Failure::new("conflict", format!("network {name} already exists and is not internal"));
+    let hint = format!("smartnode network firewall {name} '{}'", rules.join("' '"));
+    Err(located(&["networks", name, "internal"], "", failure.hint(hint)))
 }
 
 async fn create_network(job: &Job<'_>, network: &plan::Network, is_dry: bool) -> Result<()> {

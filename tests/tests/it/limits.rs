@@ -1,0 +1,90 @@
+//! Tenant limits hold for services, projects, sub-tenants and service tokens.
+#![expect(clippy::disallowed_methods, reason = "writes compose files")]
+
+use std::time::Instant;
+
+use serde_json::json;
+use smartnode_tests::machines::IDLE;
+use smartnode_tests::tenants::{Tenant, words};
+use smartnode_tests::{Cluster, http, poll};
+
+/// Writes a compose file with one service, and returns its path.
+fn compose_file(cluster: &Cluster, project: &str, replicas: u32, volumes: &[&str]) -> String {
+    let web = json!({
+        "image": "base", "command": ["/bin/sleep", "1000"], "network_mode": "none",
+        "deploy": { "replicas": replicas }, "volumes": volumes,
+    });
+    let file = json!({ "name": project, "services": { "web": web }, "volumes": { "data": {} } });
+    let path = cluster.path(&format!("{project}.yaml"));
+    std::fs::write(&path, file.to_string()).expect("write the compose file");
+    path.display().to_string()
+}
+
+fn tokens_of_sub_tenants_count_together(cluster: &Cluster) {
+    let tenant = Tenant::create(cluster, "tokens", "");
+    cluster.cli(0, &words("tenant create sub --parent tokens")).ok();
+    let body = json!({ "tenant": "sub", "role": "viewer" }).to_string();
+    for _ in 1..1_000 {
+        let response = http::ask(&cluster.lab.host(0).admin_socket(), "POST", "/v1/api-tokens", &[], &body);
+        assert_eq!(response.status, 201, "{response:?}");
+    }
+    tenant.cli("token create --api --role viewer").expect_failure("1001 of 1000");
+    cluster.cli(0, &words("token create --api --role operator")).ok();
+}
+
+fn volumes_of_services_and_projects_count(cluster: &Cluster) {
+    let tenant = Tenant::create(cluster, "volumes", "--limit volume_count=0");
+    let create = "service create web --image base --network none --replicas 2 -v z-#:/v";
+    tenant.script(create, IDLE).expect_failure("1 of 0 volume_count");
+    let file = compose_file(cluster, "store", 1, &["data:/data"]);
+    tenant.cli(&format!("up -f {file}")).expect_failure("1 of 0 volume_count");
+}
+
+fn each_replica_counts(cluster: &Cluster) {
+    let tenant = Tenant::create(cluster, "replicas", "--limit processes=2048");
+    tenant.script("service create web --image base --network none --replicas 4", IDLE).ok();
+    let service = || cluster.get(0, "/v1/tenants/replicas/services/web").filter(|it| it["machines"][0].is_object());
+    let (service, _) = poll::until("the service has machines", service);
+    assert_eq!(service["waiting"], "the quota of tenant replicas is exceeded: 3072 of 2048 processes");
+    assert_eq!(service["machines"].as_array().map(Vec::len), Some(2));
+}
+
+fn a_project_reports_the_quota(cluster: &Cluster) {
+    let tenant = Tenant::create(cluster, "project", "--machines 2");
+    let file = compose_file(cluster, "shop", 4, &[]);
+    for (flag, expected) in [("--dry-run", "4 of 2 machines"), ("", "only 2/4 machines created")] {
+        let reply = tenant.cli(&format!("up -f {file} {flag}")).ok();
+        let output = reply.stdout + &reply.stderr;
+        assert!(output.contains(expected), "{output}");
+    }
+}
+
+fn service_tokens_have_the_tenants_rate(cluster: &Cluster) {
+    let tenant = Tenant::create(cluster, "rate", "");
+    tenant.script("service create web --image base --api --wait", IDLE).ok();
+    cluster.cli(0, &words("tenant update rate --limit requests=10")).ok();
+    let curl = r#"curl -fs -H "Authorization: Bearer $(cat /run/secrets/smartnode-token)""#;
+    let body = r#"'{"spec":{"scaling":{"min":1,"max":1,"cpu_percent":'$n'}}}'"#;
+    let write = format!("-X PATCH -H 'Content-Type: application/json' -d {body}");
+    // Bursts are 20 writes and 50 requests. The remaining ones take at least four seconds.
+    let writes = format!("n=2; while [ $n -lt 28 ]; do {curl} {write} $SMARTNODE_SERVICE || exit; n=$((n+1)); done");
+    let reads = format!("{curl} {}", "$SMARTNODE_SERVICE ".repeat(95));
+    for script in [writes, reads] {
+        let start = Instant::now();
+        cluster.cli(0, &["--tenant", "rate", "exec", "web-1", "--", "/bin/sh", "-c", &script]).ok();
+        assert!(start.elapsed().as_secs() >= 4, "not throttled: {script}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn limits_hold_for_services_projects_and_tokens() {
+    let cluster = &Cluster::of(1, "limit");
+    std::thread::scope(|scope| {
+        scope.spawn(|| tokens_of_sub_tenants_count_together(cluster));
+        scope.spawn(|| volumes_of_services_and_projects_count(cluster));
+        scope.spawn(|| each_replica_counts(cluster));
+        scope.spawn(|| a_project_reports_the_quota(cluster));
+        scope.spawn(|| service_tokens_have_the_tenants_rate(cluster));
+    });
+}
