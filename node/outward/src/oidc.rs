@@ -1,45 +1,37 @@
 //! A client of OpenID Connect: the code flow with PKCE, and the device flow (RFC 8628).
 //!
-//! The node fetches every ID token from the provider itself, and takes none from a client. So TLS vouches for the token, and its
-//! signature is not checked (OpenID Connect Core, 3.1.3.7). Nothing of a login under way is kept here.
+//! The node fetches every ID token from the provider itself and verifies its signature. No state of a pending login is kept here.
+
+mod claims;
+mod error;
+mod http;
+mod signature;
+#[cfg(test)]
+mod tests;
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use reqwest::RequestBuilder;
-use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use url::{Url, form_urlencoded};
 
-use crate::web;
+use self::claims::Expected;
+pub use self::claims::Person;
+pub use self::error::LoginError;
+use self::error::quoted;
+pub use self::http::safe_url;
+use self::http::{ClientAuth, Http, Request, Response};
+use self::signature::Unverified;
 
-/// Longest answer of a provider.
-const ANSWER_BYTES_MAX: usize = 256 << 10;
-/// Requests to the provider under way. Anybody can cause them.
-const REQUESTS_MAX: usize = 32;
-/// How long a further one waits for its turn.
-const TURN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the addresses of a provider are used before they are fetched again.
 const KNOWN_FOR: Duration = Duration::from_secs(60);
-/// How far the provider's clock may be behind.
-const SKEW_SECONDS: u64 = 300;
-
-/// Why nobody is logged in.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LoginError {
-    /// The provider cannot be used now.
-    Away(String),
-    /// It does not vouch for anybody.
-    Refused(String),
-    /// The person has not finished yet; `true` if the provider wants to be asked less often.
-    Pending(bool),
-}
+/// Time limit for checking a redirect URI.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Separates a device code from the PKCE verifier that the client keeps with it.
+const PKCE_SEPARATOR: &str = " pkce=";
 
 /// The cluster as a client of a provider.
 #[derive(Clone)]
@@ -54,19 +46,6 @@ pub struct Registration {
     pub scopes: String,
     /// The claim with a person's groups; dots lead into objects.
     pub groups_claim: String,
-}
-
-/// Somebody for whom the provider vouches.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Person {
-    /// Never changes, and is nobody else's.
-    pub subject: String,
-    /// For people.
-    pub name: String,
-    /// Only one that the provider has verified.
-    pub email: Option<String>,
-    /// As the provider names them.
-    pub groups: Vec<String>,
 }
 
 /// What a person needs to log in on another device.
@@ -92,16 +71,19 @@ struct Endpoints {
     token_endpoint: String,
     device_authorization_endpoint: Option<String>,
     userinfo_endpoint: Option<String>,
+    jwks_uri: Option<String>,
+    token_endpoint_auth_methods_supported: Option<Vec<String>>,
 }
 
-/// Reads an address of a provider, which has TLS unless it is on this host.
-///
-/// # Errors
-/// The rule that it breaks.
-pub fn safe_url(text: &str) -> Result<Url, String> {
-    let is_safe =
-        |url: &Url| url.scheme() == "https" || (url.scheme() == "http" && url.host_str().is_some_and(web::is_here));
-    Url::parse(text).ok().filter(is_safe).ok_or_else(|| "an address that begins with https://".to_owned())
+impl Endpoints {
+    fn preferred_auth(&self) -> ClientAuth {
+        let supports = |name: &str| self.token_endpoint_auth_methods_supported.iter().flatten().any(|it| it == name);
+        if supports("client_secret_post") && !supports("client_secret_basic") {
+            ClientAuth::Form
+        } else {
+            ClientAuth::Basic
+        }
+    }
 }
 
 /// A text that follows from the verifier of a login, and does not tell it.
@@ -119,104 +101,35 @@ pub fn state(verifier: &str) -> String {
     hashed("state ", verifier)
 }
 
-/// The claims of an ID token, if it is for this client and this login. Pure.
-pub(crate) fn claims(
-    token: &str,
-    (issuer, client): (&str, &str),
-    nonce: Option<&str>,
-    now_ms: u64,
-) -> Result<Value, String> {
-    let payload = token.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
-    let claims: Value =
-        payload.and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or("its ID token cannot be read")?;
-    let is_for_us =
-        claims["aud"] == client || claims["aud"].as_array().is_some_and(|all| all.iter().any(|it| it == client));
-    let faults = [
-        (claims["iss"] != issuer, "is of another issuer"),
-        (!is_for_us || claims.get("azp").is_some_and(|party| party != client), "is for another client"),
-        (claims["exp"].as_f64().is_none_or(|end| end + (SKEW_SECONDS as f64) < (now_ms / 1_000) as f64), "has expired"),
-        (nonce.is_some_and(|nonce| claims["nonce"] != nonce), "is of another login"),
-        (claims["sub"].as_str().is_none_or(str::is_empty), "names nobody"),
-    ];
-    faults.into_iter().find(|(is, _)| *is).map_or(Ok(claims), |(_, fault)| Err(format!("its ID token {fault}")))
-}
-
-fn groups_in<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
-    claims.get(name).or_else(|| name.split('.').try_fold(claims, |inner, key| inner.get(key)))
-}
-
-pub(crate) fn person(claims: &Value, groups_claim: &str) -> Person {
-    let text = |key: &str| claims[key].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
-    let groups = match groups_in(claims, groups_claim) {
-        Some(Value::Array(all)) => all.iter().filter_map(|group| Some(group.as_str()?.to_owned())).collect(),
-        Some(Value::String(one)) => vec![one.clone()],
-        _ => Vec::new(),
-    };
-    let (subject, email) =
-        (text("sub").unwrap_or_default(), text("email").filter(|_| claims["email_verified"] == true));
-    let name = text("preferred_username").or_else(|| email.clone()).unwrap_or_else(|| subject.clone());
-    Person { subject, name, email, groups }
-}
-
 /// Asks providers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Oidc {
     known: Mutex<Option<(String, Instant, Endpoints)>>,
-    places: Semaphore,
-}
-
-impl Default for Oidc {
-    fn default() -> Self {
-        Oidc { known: Mutex::default(), places: Semaphore::new(REQUESTS_MAX) }
-    }
+    http: Http,
 }
 
 impl Oidc {
-    async fn ask(
+    /// Sends a form with the client's credentials. Discovery does not say which authentication method a client is registered
+    /// with, so the other methods are tried if the preferred one is rejected.
+    async fn post(
         &self,
+        client: &Registration,
         url: &str,
-        request: impl FnOnce(reqwest::Client, Url) -> RequestBuilder,
+        preferred: ClientAuth,
+        fields: &[(&str, &str)],
     ) -> Result<Value, LoginError> {
-        let away = LoginError::Away;
-        let place = tokio::time::timeout(TURN_TIMEOUT, self.places.acquire()).await;
-        let _place = place.map_err(|_| away("too many logins are under way".to_owned()))?;
-        let url = safe_url(url).map_err(|_| away("it names an address without TLS".to_owned()))?;
-        let client =
-            web::client(url.host_str().unwrap_or_default()).build().map_err(|error| away(web::unanswered(error)))?;
-        let answer = request(client, url).header(ACCEPT, "application/json").send().await;
-        let answer = answer.map_err(|error| away(web::unanswered(error)))?;
-        let status = answer.status();
-        let json =
-            web::body(answer, ANSWER_BYTES_MAX).await.and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
-        let json = json.filter(Value::is_object).ok_or_else(|| away(format!("it answers {status}, without JSON")))?;
-        match json["error"].as_str() {
-            Some("authorization_pending") => Err(LoginError::Pending(false)),
-            Some("slow_down") => Err(LoginError::Pending(true)),
-            Some(error) if !status.is_server_error() => Err(LoginError::Refused(format!(
-                "it says {}",
-                error.chars().filter(char::is_ascii_graphic).take(64).collect::<String>()
-            ))),
-            _ if status.is_success() => Ok(json),
-            _ => Err(away(format!("it answers {status}"))),
+        let (client_id, secret) = (client.client_id.as_str(), client.secret.as_deref());
+        let send = |auth| self.http.send(url, Request::Post { client_id, secret, auth, fields });
+        let first = send(preferred).await?;
+        for auth in [ClientAuth::Basic, ClientAuth::Form, ClientAuth::BasicAndId] {
+            if auth != preferred && secret.is_some() && first.rejects_client() {
+                let response = send(auth).await?;
+                if !response.rejects_client() {
+                    return response.into_json();
+                }
+            }
         }
-    }
-
-    async fn post(&self, client: &Registration, url: &str, fields: &[(&str, &str)]) -> Result<Value, LoginError> {
-        let form = form_urlencoded::Serializer::new(String::new())
-            .append_pair("client_id", &client.client_id)
-            .extend_pairs(fields)
-            .finish();
-        const RESERVED: &percent_encoding::AsciiSet =
-            &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-        let encoded = |text: &str| utf8_percent_encode(text, RESERVED).to_string();
-        self.ask(url, |http, url| {
-            let post = http.post(url).header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form);
-            client
-                .secret
-                .iter()
-                .fold(post, |post, secret| post.basic_auth(encoded(&client.client_id), Some(encoded(secret))))
-        })
-        .await
+        first.into_json()
     }
 
     async fn endpoints(&self, issuer: &str) -> Result<Endpoints, LoginError> {
@@ -226,11 +139,13 @@ impl Oidc {
             return Ok(endpoints.clone());
         }
         let base = issuer.trim_end_matches('/');
-        let found = self.ask(&format!("{base}/.well-known/openid-configuration"), |http, url| http.get(url)).await?;
-        let found =
-            serde_json::from_value::<Endpoints>(found).ok().filter(|found| found.issuer.trim_end_matches('/') == base);
-        let found = found
-            .ok_or_else(|| LoginError::Away("its configuration is incomplete, or of another issuer".to_owned()))?;
+        let response = self.http.send(&format!("{base}/.well-known/openid-configuration"), Request::Get).await?;
+        let found: Endpoints = serde_json::from_value(response.into_json()?)
+            .map_err(|error| LoginError::Away(quoted(&format!("invalid discovery document: {error}"))))?;
+        if found.issuer.trim_end_matches('/') != base {
+            let other = quoted(&found.issuer);
+            return Err(LoginError::Away(format!("the discovery document has issuer {other}, expected {issuer}")));
+        }
         *known() = Some((issuer.to_owned(), Instant::now(), found.clone()));
         Ok(found)
     }
@@ -257,6 +172,14 @@ impl Oidc {
         Ok(url.into())
     }
 
+    /// Whether the provider answers an authorization request with status 400, as most do for an unregistered redirect URI. This
+    /// is only a hint. `verifier` must not belong to a real login.
+    pub async fn rejects_redirect(&self, client: &Registration, redirect: &str, verifier: &str) -> bool {
+        let Ok(url) = self.begin(client, redirect, verifier).await else { return false };
+        let response = tokio::time::timeout(PROBE_TIMEOUT, self.http.send(&(url + "&prompt=none"), Request::Get)).await;
+        matches!(response, Ok(Ok(response)) if response.status == 400)
+    }
+
     /// The person whose browser has come back with a code.
     ///
     /// # Errors
@@ -276,14 +199,25 @@ impl Oidc {
         self.redeem(client, &fields, Some(&hashed("nonce ", verifier)), now_ms).await
     }
 
-    /// Begins a login on another device.
+    /// Begins a login on another device. With a `verifier` it uses PKCE, and the returned device code includes the verifier.
     ///
     /// # Errors
     /// When the provider is away, or has no such logins.
-    pub async fn begin_device(&self, client: &Registration) -> Result<DeviceLogin, LoginError> {
-        let none = || LoginError::Refused("it offers no login for devices".to_owned());
+    pub async fn begin_device(&self, client: &Registration, verifier: Option<&str>) -> Result<DeviceLogin, LoginError> {
+        let none = || LoginError::Refused("the provider does not support the device flow".to_owned());
         let url = self.endpoints(&client.issuer).await?.device_authorization_endpoint.ok_or_else(none)?;
-        serde_json::from_value(self.post(client, &url, &[("scope", &client.scopes)]).await?).map_err(|_| none())
+        let challenge = verifier.map(|verifier| hashed("", verifier));
+        let mut fields = vec![("scope", client.scopes.as_str())];
+        if let Some(challenge) = &challenge {
+            fields.extend([("code_challenge", challenge.as_str()), ("code_challenge_method", "S256")]);
+        }
+        // Dex ignores Basic here, and reports the missing secret only after the user has logged in.
+        let response = self.post(client, &url, ClientAuth::Form, &fields).await?;
+        let mut login: DeviceLogin = serde_json::from_value(response).map_err(|_| none())?;
+        if let Some(verifier) = verifier {
+            login.device_code += &format!("{PKCE_SEPARATOR}{verifier}");
+        }
+        Ok(login)
     }
 
     /// The person who has logged in on another device.
@@ -296,8 +230,21 @@ impl Oidc {
         device_code: &str,
         now_ms: u64,
     ) -> Result<Person, LoginError> {
-        let fields = [("grant_type", "urn:ietf:params:oauth:grant-type:device_code"), ("device_code", device_code)];
+        let mut fields = vec![("grant_type", "urn:ietf:params:oauth:grant-type:device_code")];
+        match device_code.rsplit_once(PKCE_SEPARATOR) {
+            Some((code, verifier)) => fields.extend([("device_code", code), ("code_verifier", verifier)]),
+            None => fields.push(("device_code", device_code)),
+        }
         self.redeem(client, &fields, None, now_ms).await
+    }
+
+    /// Keys are fetched for each login that the provider has accepted, so a key rotation takes effect at once.
+    async fn signing_keys(&self, endpoints: &Endpoints) -> Result<Value, LoginError> {
+        let missing = || LoginError::Refused("the provider's discovery document has no jwks_uri".to_owned());
+        let response = self.http.send(endpoints.jwks_uri.as_ref().ok_or_else(missing)?, Request::Get).await;
+        // Not a temporary error: the code has been used, so a retry cannot succeed.
+        let failed = |error| LoginError::Refused(format!("failed to fetch the provider's signing keys: {error}"));
+        response.and_then(Response::into_json).map_err(failed)
     }
 
     async fn redeem(
@@ -308,19 +255,23 @@ impl Oidc {
         now_ms: u64,
     ) -> Result<Person, LoginError> {
         let endpoints = self.endpoints(&client.issuer).await?;
-        let tokens = self.post(client, &endpoints.token_endpoint, fields).await?;
-        let token = tokens["id_token"].as_str().unwrap_or_default();
-        let mut claims =
-            claims(token, (&endpoints.issuer, &client.client_id), nonce, now_ms).map_err(LoginError::Refused)?;
-        // Some providers keep their ID tokens small.
-        if let (None, Some(url), Some(access)) =
-            (groups_in(&claims, &client.groups_claim), &endpoints.userinfo_endpoint, tokens["access_token"].as_str())
-        {
-            let more = self.ask(url, |http, url| http.get(url).bearer_auth(access)).await?;
-            if more["sub"] == claims["sub"] {
-                more.as_object().into_iter().flatten().for_each(|(key, value)| claims[key] = value.clone());
+        let tokens = self.post(client, &endpoints.token_endpoint, endpoints.preferred_auth(), fields).await?;
+        let missing = || LoginError::Refused("the provider returned no ID token".to_owned());
+        let token = Unverified::parse(tokens["id_token"].as_str().ok_or_else(missing)?)?;
+        let keys = if token.is_symmetric() { Value::Null } else { self.signing_keys(&endpoints).await? };
+        let claims = token.verify(&keys, client.secret.as_deref())?;
+        claims::validate(&claims, Expected { issuer: &endpoints.issuer, client_id: &client.client_id, nonce, now_ms })?;
+        let userinfo = match (&endpoints.userinfo_endpoint, tokens["access_token"].as_str()) {
+            (Some(url), Some(access)) if claims::needs_userinfo(&claims, &client.groups_claim) => {
+                self.http.send(url, Request::GetWithToken(access)).await.and_then(Response::into_json)
             }
+            _ => Ok(Value::Null),
+        };
+        // The ID token alone may match a grant, so a userinfo error does not end the login.
+        let mut person = claims::person(&claims, userinfo.as_ref().unwrap_or(&Value::Null), &client.groups_claim);
+        if let Err(error) = userinfo {
+            person.claims_summary += &format!("; the userinfo request failed: {error}");
         }
-        Ok(person(&claims, &client.groups_claim))
+        Ok(person)
     }
 }

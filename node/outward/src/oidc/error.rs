@@ -1,0 +1,33 @@
+//! Login errors.
+
+use std::fmt;
+
+/// Most characters of a provider's text in a message.
+const QUOTE_CHARS_MAX: usize = 300;
+
+/// Why a login did not complete.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LoginError {
+    /// The provider is unavailable.
+    Away(String),
+    /// The provider rejected the request, or its ID token is invalid.
+    Refused(String),
+    /// The user has not finished yet; `true` if the provider asks for slower polling.
+    Pending(bool),
+}
+
+impl fmt::Display for LoginError {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            LoginError::Away(reason) | LoginError::Refused(reason) => reason,
+            LoginError::Pending(_) => "authorization is still pending",
+        })
+    }
+}
+
+/// Shortens a provider's text and makes it safe for logs and terminals.
+pub fn quoted(text: &str) -> String {
+    let mut characters = text.chars().map(|c| if c.is_ascii_graphic() || c.is_alphanumeric() { c } else { ' ' });
+    let start: String = characters.by_ref().take(QUOTE_CHARS_MAX).collect();
+    if characters.next().is_some() { start + "..." } else { start }
+}
