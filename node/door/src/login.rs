@@ -1,30 +1,32 @@
 //! The login before a domain: cookies, pages and headers. Who may pass is decided behind [`Ways::knock`](crate::Ways::knock).
 
+mod cookies;
+
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
-use hyper::header::{
-    ACCEPT, CONTENT_SECURITY_POLICY, CONTENT_TYPE, COOKIE, HeaderMap, HeaderValue, ORIGIN, SET_COOKIE,
-};
+use hyper::header::{ACCEPT, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderMap, HeaderValue, ORIGIN};
 use hyper::{Method, Request, Response, StatusCode};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use rkyv::{Archive, Deserialize, Serialize};
 use url::form_urlencoded;
 
+use self::cookies::{Cookies, Kind};
+pub use self::cookies::{PENDING_SECONDS, SESSION_SECONDS, VERSION_PREFIX};
 use crate::body::Reply;
 use crate::pages;
 
 /// Paths below this one are the door's own, at a domain with a login.
-const OWN: &str = "/.smartnode/";
+pub(crate) const OWN: &str = "/.smartnode/";
 /// The path to which a provider sends browsers back.
 pub const CALLBACK: &str = "/.smartnode/callback";
-/// The cookie of somebody who is logged in, and that of a login under way.
-const COOKIES: [&str; 2] = ["smartnode-pass", "smartnode-login"];
-/// Seconds for which a pass and a login under way hold.
-pub const LIFETIMES: [u64; 2] = [12 * 3_600, 600];
+/// Shows that the browser stores cookies. Restarting a login would otherwise redirect forever.
+const PROBE: Kind = Kind::Pending("probe");
+/// Most characters of a message on the login page.
+const NOTE_CHARS_MAX: usize = 1_500;
 /// Longest form with a token, and the time for it.
 const FORM_MAX: (usize, std::time::Duration) = (4_096, std::time::Duration::from_secs(10));
 /// Longest path to which somebody returns after a login.
-const BACK_BYTES_MAX: usize = 1_024;
+const BACK_BYTES_MAX: usize = 2_048;
 /// What is escaped in names and groups, beside all that is not ASCII.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b',').add(b'%');
 
@@ -71,36 +73,19 @@ pub enum VerdictV1 {
     Refused,
     /// Nobody can decide now.
     Away,
-}
-
-fn cookies(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
-    headers
-        .get_all(COOKIE)
-        .iter()
-        .flat_map(|value| value.as_bytes().split(|byte| *byte == b';'))
-        .map(<[u8]>::trim_ascii)
-}
-
-fn value_of<'a>(cookie: &'a [u8], name: &str) -> Option<&'a [u8]> {
-    cookie.strip_prefix(name.as_bytes())?.strip_prefix(b"=")
-}
-
-fn cookie(headers: &HeaderMap, name: &str) -> Option<String> {
-    cookies(headers).find_map(|cookie| String::from_utf8(value_of(cookie, name)?.to_vec()).ok())
+    /// A failed login: the reason for the user, and the path at which it started. Sent from feature level 5 on.
+    Denied(String, String),
 }
 
 /// The pass that a request shows, unless it is for a page of the door itself.
-pub(crate) fn pass_in(request: &Request<Incoming>) -> Option<String> {
-    cookie(request.headers(), COOKIES[0]).filter(|_| !request.uri().path().starts_with(OWN))
+pub(crate) fn pass_in(request: &Request<Incoming>, scheme: &str) -> Option<String> {
+    let cookies = Cookies { request: request.headers(), is_https: scheme == "https" };
+    cookies.get(Kind::Session).filter(|_| !request.uri().path().starts_with(OWN))
 }
 
 /// Tells the machine who asks, and keeps the door's cookies from it. Call it after the client's own claims were removed.
 pub(crate) fn introduce(headers: &mut HeaderMap, visitor: &VisitorV1) {
-    let others: Vec<&[u8]> =
-        cookies(headers).filter(|it| COOKIES.iter().all(|name| value_of(it, name).is_none())).collect();
-    let others = HeaderValue::from_bytes(&others.join(&b"; "[..])).ok().filter(|others| !others.is_empty());
-    headers.remove(COOKIE);
-    headers.extend(others.map(|others| (COOKIE, others)));
+    cookies::strip(headers);
     let escaped = |text: &String| utf8_percent_encode(text, ESCAPED).to_string();
     for (name, value) in [
         ("x-forwarded-user", escaped(&visitor.name)),
@@ -129,22 +114,18 @@ fn back_in(query: &str) -> String {
     field(query.as_bytes(), "back").filter(is_here).unwrap_or_else(|| "/".to_owned())
 }
 
-fn with_cookie(mut response: Response<Reply>, origin: &str, which: usize, value: &str) -> Response<Reply> {
-    let (secure, age) = (
-        if origin.starts_with("https:") { "; Secure" } else { "" },
-        if value.is_empty() { 0 } else { LIFETIMES[which] },
-    );
-    let text = format!("{}={value}; Path=/; Max-Age={age}; HttpOnly; SameSite=Lax{secure}", COOKIES[which]);
-    response.headers_mut().extend(HeaderValue::from_str(&text).ok().map(|value| (SET_COOKIE, value)));
-    response
-}
-
-/// The page that asks for a member's token. `note` is text of the door's own.
+/// The login page, with a message and a form for a member's token.
 fn form(status: StatusCode, note: &str, back: &str) -> Response<Reply> {
     let back: String = form_urlencoded::byte_serialize(back.as_bytes()).collect();
+    let note = note.chars().take(NOTE_CHARS_MAX).collect::<String>().replace('&', "&amp;").replace('<', "&lt;");
+    let retry = if status.is_success() {
+        String::new()
+    } else {
+        format!("<p><a href='{OWN}login?back={back}'>Start a new login</a>")
+    };
     let page = format!(
         "<!doctype html><html lang=en><meta name=viewport content='width=device-width'><title>Log in</title>\
-         <main style='font:16px system-ui;max-width:24em;margin:20vh auto'><h1>Log in</h1><p>{note}</p>\
+         <main style='font:16px system-ui;max-width:24em;margin:20vh auto'><h1>Log in</h1><p>{note}</p>{retry}\
          <form method=post action='{OWN}login?back={back}'><p><label>Your token as a member \
          <input name=token type=password autocomplete=off required></label> <button>Log in</button></form></main>"
     );
@@ -155,15 +136,89 @@ fn form(status: StatusCode, note: &str, back: &str) -> Response<Reply> {
     response
 }
 
+fn respond(verdict: VerdictV1, cookies: &Cookies, back: &str) -> Response<Reply> {
+    let redirect = |location: &str, kind: Kind, value: &str| {
+        let mut response = pages::see_other(location);
+        cookies.set(response.headers_mut(), kind, value);
+        response
+    };
+    match verdict {
+        VerdictV1::Pass(pass, back) => redirect(&back, Kind::Session, &pass),
+        VerdictV1::Provider(url, pending) => {
+            let state = url.split_once('?').and_then(|(_, query)| field(query.as_bytes(), "state"));
+            redirect(&url, Kind::Pending(&state.unwrap_or_default()), &pending)
+        }
+        VerdictV1::Form => form(StatusCode::OK, "This is for members.", back),
+        VerdictV1::Away => form(StatusCode::SERVICE_UNAVAILABLE, "Login is unavailable. Try again in a moment.", back),
+        VerdictV1::Denied(reason, back) => form(StatusCode::FORBIDDEN, &format!("Login refused: {reason}."), &back),
+        VerdictV1::Refused | VerdictV1::Enter(_) => {
+            form(StatusCode::FORBIDDEN, "Login refused: it has expired or gives no access to this site.", back)
+        }
+    }
+}
+
+/// Handles the redirect from the provider.
+async fn callback<F: Future<Output = VerdictV1>>(
+    cookies: &Cookies<'_>,
+    query: &str,
+    check: impl Fn(KnockV1) -> F,
+) -> Response<Reply> {
+    let parameter = |name| field(query.as_bytes(), name);
+    let state = parameter("state").unwrap_or_default();
+    let Some(pending) = cookies.get(Kind::Pending(&state)) else {
+        let mut response = pages::see_other(&format!("{OWN}restart"));
+        cookies.set(response.headers_mut(), PROBE, VERSION_PREFIX);
+        return response;
+    };
+    let mut verdict = check(KnockV1::Return([pending, state.clone(), parameter("code").unwrap_or_default()])).await;
+    if let (VerdictV1::Denied(reason, _), Some(error)) = (&mut verdict, parameter("error")) {
+        let description = parameter("error_description").map(|text| format!(": {text}")).unwrap_or_default();
+        *reason = format!("the provider returned {error}{description}");
+    }
+    let is_finished = matches!(verdict, VerdictV1::Pass(..) | VerdictV1::Denied(..));
+    // Another tab may have logged in meanwhile.
+    let session = cookies.get(Kind::Session).filter(|_| !matches!(verdict, VerdictV1::Pass(..)));
+    let has_session = match session {
+        Some(pass) => matches!(check(KnockV1::Pass(pass)).await, VerdictV1::Enter(_)),
+        None => false,
+    };
+    let mut response = match verdict {
+        VerdictV1::Denied(_, back) if has_session => pages::see_other(&back),
+        _ if has_session => pages::see_other("/"),
+        verdict => respond(verdict, cookies, "/"),
+    };
+    if is_finished {
+        cookies.remove(response.headers_mut(), Kind::Pending(&state));
+    }
+    response
+}
+
+/// Sends a browser to the login, after which it returns to `path`.
+fn start(path: &str) -> Response<Reply> {
+    let path = path.replace('\\', "%5C");
+    if path.len() > BACK_BYTES_MAX {
+        let bytes = path.len();
+        let note = format!(
+            "This address is too long to restore after a login ({bytes} bytes, limit {BACK_BYTES_MAX}). \
+             Log in, then open it again."
+        );
+        return form(StatusCode::UNAUTHORIZED, &note, "/");
+    }
+    pages::see_other(&format!(
+        "{OWN}login?back={}",
+        form_urlencoded::byte_serialize(path.as_bytes()).collect::<String>()
+    ))
+}
+
 /// The answer to a request without a good pass, or for a page of the door itself.
 pub(crate) async fn answer<F: Future<Output = VerdictV1>>(
     origin: &str,
     request: Request<Incoming>,
-    knock: impl FnOnce(KnockV1) -> F,
+    knock: impl Fn(KnockV1) -> F,
 ) -> Response<Reply> {
     let (parts, body) = request.into_parts();
     let query = parts.uri.query().unwrap_or_default();
-    let (back, asked) = (back_in(query), |name| field(query.as_bytes(), name).unwrap_or_default());
+    let (back, cookies) = (back_in(query), Cookies { request: &parts.headers, is_https: origin.starts_with("https:") });
     let is_browser = parts
         .headers
         .get(ACCEPT)
@@ -176,13 +231,10 @@ pub(crate) async fn answer<F: Future<Output = VerdictV1>>(
     let verdict = match (&parts.method, parts.uri.path().strip_prefix(OWN)) {
         (&Method::GET, Some("login")) if query.starts_with("token") => VerdictV1::Form,
         (&Method::GET, Some("login")) => knock(KnockV1::Begin(origin.to_owned(), back.clone())).await,
-        (&Method::GET, Some("callback")) => {
-            knock(KnockV1::Return([
-                cookie(&parts.headers, COOKIES[1]).unwrap_or_default(),
-                asked("state"),
-                asked("code"),
-            ]))
-            .await
+        (&Method::GET, Some("callback")) => return callback(&cookies, query, knock).await,
+        (&Method::GET, Some("restart")) if cookies.get(PROBE).is_some() => return pages::see_other("/"),
+        (&Method::GET, Some("restart")) => {
+            return form(StatusCode::BAD_REQUEST, "Allow cookies for this site to log in.", "/");
         }
         (&Method::POST, Some("login")) if parts.headers.get(ORIGIN).is_none_or(is_own) => {
             let sent = tokio::time::timeout(FORM_MAX.1, Limited::new(body, FORM_MAX.0).collect()).await;
@@ -192,34 +244,26 @@ pub(crate) async fn answer<F: Future<Output = VerdictV1>>(
                 other => other,
             }
         }
-        (_, Some("logout")) => return with_cookie(pages::text(StatusCode::OK, "You are logged out.\n"), origin, 0, ""),
+        (_, Some("logout")) => {
+            let mut response = pages::text(StatusCode::OK, "You are logged out.\n");
+            cookies.remove(response.headers_mut(), Kind::Session);
+            return response;
+        }
         (&Method::GET, None) if is_browser => {
-            let wanted = parts.uri.path_and_query().map_or("/", |wanted| wanted.as_str());
-            return pages::see_other(&format!(
-                "{OWN}login?back={}",
-                form_urlencoded::byte_serialize(wanted.as_bytes()).collect::<String>()
-            ));
+            return start(parts.uri.path_and_query().map_or("/", |path| path.as_str()));
         }
         _ => {
             drop(crate::body::Upload::new(&parts, body));
             return pages::page(StatusCode::UNAUTHORIZED);
         }
     };
-    match verdict {
-        VerdictV1::Pass(pass, back) => with_cookie(pages::see_other(&back), origin, 0, &pass),
-        VerdictV1::Provider(address, begun) => with_cookie(pages::see_other(&address), origin, 1, &begun),
-        VerdictV1::Form => form(StatusCode::OK, "This is for members.", &back),
-        VerdictV1::Away => {
-            form(StatusCode::SERVICE_UNAVAILABLE, "The login does not answer now. Try again in a moment.", &back)
-        }
-        VerdictV1::Refused | VerdictV1::Enter(_) => {
-            form(StatusCode::FORBIDDEN, "This login does not let you in here.", &back)
-        }
-    }
+    respond(verdict, &cookies, &back)
 }
 
 #[cfg(test)]
 mod tests {
+    use hyper::header::COOKIE;
+
     use super::*;
 
     #[test]

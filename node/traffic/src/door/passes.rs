@@ -9,18 +9,22 @@ use fabric::model::Name;
 use fabric::rpc::Refusal;
 use fabric::seams::draw;
 use fabric::token::api::ApiToken;
-use raft_store::command::{Grant, PolicyKind, Provider};
+use raft_store::command::{Grant, Provider};
 use raft_store::state::State;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use smartnode_door::login::{CALLBACK, KnockV1, LIFETIMES, VerdictV1, VisitorV1};
+use smartnode_door::login::{
+    CALLBACK, KnockV1, PENDING_SECONDS, SESSION_SECONDS, VERSION_PREFIX, VerdictV1, VisitorV1,
+};
 use smartnode_machines::secrets::policies;
 use smartnode_outward::oidc::{self, LoginError, Person, Registration};
 
 use crate::context::Context;
 
 /// The purpose for which a client's secret is encrypted.
-pub const CLIENT_SECRET: &str = "provider";
+pub const CLIENT_SECRET: &str = raft_store::state::encryption::PROVIDER_LABEL;
+/// From this feature level on, every node understands versioned cookies, refusal reasons and device codes with PKCE.
+pub const LOGIN_LEVEL: u32 = 5;
 /// Bytes of the groups in a pass: browsers keep cookies of 4 KiB.
 const GROUPS_BYTES_MAX: usize = 1_500;
 /// A replica that may be older than this lets nobody in, as it accepts no API token.
@@ -60,6 +64,14 @@ pub fn grants<'a>(provider: &'a Provider, person: &'a Person) -> impl Iterator<I
     })
 }
 
+/// Logs a login that matches no grant, and returns the reason for the user.
+pub fn no_grant(person: &Person, tenant: Option<&Name>) -> String {
+    let scope = tenant.map(|tenant| format!(" for tenant {tenant}")).unwrap_or_default();
+    let reason = format!("no grant matches{scope}: {}", person.claims_summary);
+    tracing::info!(subject = ?person.subject, %reason, "refused an SSO login");
+    reason
+}
+
 /// Who a pass stands for in a tenant now; none if its token or its grant is gone.
 fn visitor(state: &State, tenant: &Name, pass: Cookie, now_ms: u64) -> Option<VisitorV1> {
     match pass {
@@ -79,8 +91,10 @@ fn visitor(state: &State, tenant: &Name, pass: Cookie, now_ms: u64) -> Option<Vi
             })
         }
         Cookie::Person([issuer, subject, name], email, groups) => {
-            let (provider, person) =
-                (state.provider().filter(|it| it.issuer == issuer)?, Person { subject, name, email, groups });
+            let (provider, person) = (
+                state.provider().filter(|it| it.issuer == issuer)?,
+                Person { subject, name, email, groups, ..Person::default() },
+            );
             let reaches = |grant: &&Grant| {
                 grant.tenant.as_ref().map_or(grant.role.word() == "operator", |of| state.is_within(tenant, of))
             };
@@ -104,19 +118,36 @@ struct Jar<'a> {
 }
 
 impl Jar<'_> {
+    fn is_upgraded(&self) -> bool {
+        self.context.cluster.ledger.read(|state| state.settings.feature_level >= LOGIN_LEVEL)
+    }
+
+    fn deny(&self, reason: String, back: String) -> VerdictV1 {
+        if self.is_upgraded() { VerdictV1::Denied(reason, back) } else { VerdictV1::Refused }
+    }
+
+    fn failed(&self, error: LoginError, back: String) -> VerdictV1 {
+        tracing::info!(%error, "failed to complete a domain login");
+        if matches!(error, LoginError::Away(_)) { VerdictV1::Away } else { self.deny(error.to_string(), back) }
+    }
+
     fn close(&self, cookie: &Cookie, seconds: u64) -> Result<String, Refusal> {
         let plain = serde_json::to_vec(&(self.now_ms + seconds * 1_000, cookie)).unwrap_or_default();
+        // The prefix is authenticated, so it cannot be removed to use the value under a legacy cookie name.
+        let prefix = if self.is_upgraded() { VERSION_PREFIX } else { "" };
+        let purpose = format!("{prefix}{}", self.about);
         let sealed = self
             .context
             .cluster
             .ledger
-            .read(|state| policies::close(state, &self.about, plain, &*self.context.entropy))?;
-        Ok(URL_SAFE_NO_PAD.encode(sealed))
+            .read(|state| policies::close(state, &purpose, plain, &*self.context.entropy))?;
+        Ok(format!("{prefix}{}", URL_SAFE_NO_PAD.encode(sealed)))
     }
 
     fn open<T: DeserializeOwned>(&self, text: &str) -> Result<Option<T>, Refusal> {
-        let sealed = URL_SAFE_NO_PAD.decode(text).unwrap_or_default();
-        let plain = self.context.cluster.ledger.read(|state| policies::open(state, &self.about, &sealed))?;
+        let (prefix, text) = text.strip_prefix(VERSION_PREFIX).map_or(("", text), |rest| (VERSION_PREFIX, rest));
+        let (purpose, sealed) = (format!("{prefix}{}", self.about), URL_SAFE_NO_PAD.decode(text).unwrap_or_default());
+        let plain = self.context.cluster.ledger.read(|state| policies::open(state, &purpose, &sealed))?;
         let read = plain.and_then(|plain| serde_json::from_slice::<(u64, T)>(&plain).ok());
         Ok(read.filter(|(until_ms, _)| *until_ms > self.now_ms).map(|(_, cookie)| cookie))
     }
@@ -127,7 +158,7 @@ impl Jar<'_> {
 
     /// A pass, if it would let somebody in.
     fn admit(&self, tenant: &Name, pass: &Cookie, back: String) -> Result<VerdictV1, Refusal> {
-        let text = self.close(pass, LIFETIMES[0])?;
+        let text = self.close(pass, SESSION_SECONDS)?;
         Ok(self.visitor(tenant, self.open(&text)?).map_or(VerdictV1::Refused, |_| VerdictV1::Pass(text, back)))
     }
 }
@@ -144,11 +175,6 @@ fn pass_of(provider: &Provider, mut person: Person) -> Cookie {
     Cookie::Person([provider.issuer.clone(), person.subject, person.name], person.email, person.groups)
 }
 
-fn failed(error: LoginError) -> VerdictV1 {
-    tracing::info!(?error, "a login at a front door has failed");
-    if matches!(error, LoginError::Away(_)) { VerdictV1::Away } else { VerdictV1::Refused }
-}
-
 /// Decides about a knock at a host of a tenant.
 ///
 /// # Errors
@@ -156,8 +182,7 @@ fn failed(error: LoginError) -> VerdictV1 {
 pub async fn decide(context: &Context, tenant: &Name, host: &str, knock: KnockV1) -> Result<VerdictV1, Refusal> {
     let ledger = &context.cluster.ledger;
     let (made_ms, provider) = ledger.read(|state| {
-        let made_ms =
-            state.policy(PolicyKind::Door, Some(tenant), host).and(state.tenants.get(tenant)).map(|it| it.created_ms);
+        let made_ms = state.domain_login(tenant, host).and(state.tenants.get(tenant)).map(|it| it.created_ms);
         (made_ms, state.provider().map(|provider| (provider.clone(), registration(state, provider))))
     });
     let is_current = ledger.state_age().is_some_and(|age| age < REPLICA_AGE_MAX);
@@ -178,16 +203,24 @@ pub async fn decide(context: &Context, tenant: &Name, host: &str, knock: KnockV1
         (_, None) => VerdictV1::Form,
         (KnockV1::Begin(origin, back), Some((_, client))) => {
             let (verifier, redirect) = (oidc::verifier(draw(&*context.entropy)), format!("{origin}{CALLBACK}"));
-            let begun = jar.close(&Cookie::Begun([verifier.clone(), redirect.clone(), back]), LIFETIMES[1])?;
+            let begun =
+                jar.close(&Cookie::Begun([verifier.clone(), redirect.clone(), back.clone()]), PENDING_SECONDS)?;
             oidc.begin(&client?, &redirect, &verifier)
                 .await
-                .map_or_else(failed, |address| VerdictV1::Provider(address, begun))
+                .map_or_else(|error| jar.failed(error, back), |address| VerdictV1::Provider(address, begun))
         }
         (KnockV1::Return([begun, state, code]), Some((provider, client))) => match jar.open(&begun)? {
             Some(Cookie::Begun([verifier, redirect, back])) if oidc::state(&verifier) == state => {
+                if code.is_empty() {
+                    return Ok(jar.deny("the provider returned no authorization code".to_owned(), back));
+                }
                 match oidc.finish(&client?, [&redirect, &verifier, &code], jar.now_ms).await {
-                    Ok(person) => jar.admit(tenant, &pass_of(&provider, person), back)?,
-                    Err(error) => failed(error),
+                    Ok(person) => match jar.admit(tenant, &pass_of(&provider, person.clone()), back.clone())? {
+                        // The user is not a member, so the reason must not name the tenant.
+                        VerdictV1::Refused => jar.deny(no_grant(&person, None), back),
+                        admitted => admitted,
+                    },
+                    Err(error) => jar.failed(error, back),
                 }
             }
             _ => VerdictV1::Refused,

@@ -1,0 +1,162 @@
+//! Names, attributes and limits of the login cookies. Voters encrypt their values.
+
+use hyper::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
+
+/// Lifetime of a session.
+pub const SESSION_SECONDS: u64 = 12 * 3_600;
+/// Time to complete a login at the provider.
+pub const PENDING_SECONDS: u64 = 3_600;
+/// Starts every value that is issued from feature level 5 on. Other values use the cookie names that version 0.4 reads, so
+/// sessions survive an upgrade and work at every node of a mixed cluster.
+pub const VERSION_PREFIX: &str = "v2.";
+
+const SESSION: &str = "smartnode-pass";
+const PENDING: &str = "smartnode-login";
+/// Browsers accept such a cookie only over HTTPS, and never from a sibling domain.
+const HOST_ONLY: &str = "__Host-";
+/// Total size of a browser's pending logins. Proxies commonly limit a header to 8 KiB.
+const PENDING_BYTES_MAX: usize = 6_144;
+/// Most cookies that one response evicts.
+const EVICTIONS_MAX: usize = 32;
+/// Characters of the `state` in the name of a pending login's cookie.
+const STATE_CHARS: usize = 8;
+
+#[derive(Clone, Copy)]
+pub enum Kind<'a> {
+    Session,
+    /// The login with this `state`. Each tab has its own.
+    Pending(&'a str),
+}
+
+fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+    let lines = headers.get_all(COOKIE).iter();
+    lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii)
+}
+
+/// Splits a cookie into name and value, if it is a login cookie.
+fn parse(pair: &[u8]) -> Option<(&str, &str)> {
+    let (name, value) = str::from_utf8(pair).ok()?.split_once('=')?;
+    let base = name.strip_prefix(HOST_ONLY).unwrap_or(name);
+    let is_pending = base.strip_prefix(PENDING).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'));
+    (base == SESSION || is_pending).then_some((name, value))
+}
+
+/// Removes the login cookies from a request that is forwarded to a machine.
+pub fn strip(headers: &mut HeaderMap) {
+    let others: Vec<&[u8]> = pairs(headers).filter(|pair| parse(pair).is_none()).collect();
+    let others = HeaderValue::from_bytes(&others.join(&b"; "[..])).ok().filter(|others| !others.is_empty());
+    headers.remove(COOKIE);
+    headers.extend(others.map(|others| (COOKIE, others)));
+}
+
+/// The login cookies of one request.
+pub struct Cookies<'a> {
+    pub request: &'a HeaderMap,
+    pub is_https: bool,
+}
+
+impl Cookies<'_> {
+    fn name(&self, kind: Kind, is_versioned: bool) -> String {
+        let prefix = if self.is_https && is_versioned { HOST_ONLY } else { "" };
+        match kind {
+            Kind::Session => format!("{prefix}{SESSION}"),
+            Kind::Pending(_) if !is_versioned => PENDING.to_owned(),
+            Kind::Pending(state) => {
+                let id: String = state.chars().filter(char::is_ascii_alphanumeric).take(STATE_CHARS).collect();
+                format!("{prefix}{PENDING}-{id}")
+            }
+        }
+    }
+
+    pub fn get(&self, kind: Kind) -> Option<String> {
+        [true, false].into_iter().find_map(|is_versioned| {
+            let (wanted, mut all) = (self.name(kind, is_versioned), pairs(self.request).filter_map(parse));
+            let found = all.find(|(name, value)| *name == wanted && value.starts_with(VERSION_PREFIX) == is_versioned);
+            found.map(|(_, value)| value.to_owned())
+        })
+    }
+
+    fn write(&self, response: &mut HeaderMap, name: &str, value: &str, seconds: u64) {
+        let secure = if self.is_https { "; Secure" } else { "" };
+        let line = format!("{name}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}");
+        if let Ok(line) = HeaderValue::from_str(&line) {
+            response.append(SET_COOKIE, line);
+        }
+    }
+
+    /// Sets a cookie. A pending login evicts the oldest ones beyond the size limit.
+    pub fn set(&self, response: &mut HeaderMap, kind: Kind, value: &str) {
+        let name = self.name(kind, value.starts_with(VERSION_PREFIX));
+        if matches!(kind, Kind::Session) {
+            return self.write(response, &name, value, SESSION_SECONDS);
+        }
+        let size = |(name, value): (&str, &str)| name.len() + value.len() + "=; ".len();
+        let pending = || pairs(self.request).filter_map(parse).filter(|(name, _)| !name.ends_with(SESSION));
+        let mut bytes = size((&name, value)) + pending().map(size).sum::<usize>();
+        // Browsers send the oldest cookie first.
+        for cookie in pending().take(EVICTIONS_MAX) {
+            if bytes > PENDING_BYTES_MAX {
+                bytes -= size(cookie);
+                self.write(response, cookie.0, "", 0);
+            }
+        }
+        self.write(response, &name, value, PENDING_SECONDS);
+    }
+
+    pub fn remove(&self, response: &mut HeaderMap, kind: Kind) {
+        let (legacy, current) = (self.name(kind, false), self.name(kind, true));
+        if legacy != current {
+            self.write(response, &legacy, "", 0);
+        }
+        self.write(response, &current, "", 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(line: &str) -> HeaderMap {
+        HeaderMap::from_iter([(COOKIE, line.parse().unwrap())])
+    }
+
+    fn set(line: &str, kind: Kind, value: &str) -> Vec<String> {
+        let mut response = HeaderMap::new();
+        Cookies { request: &request(line), is_https: true }.set(&mut response, kind, value);
+        response.values().map(|line| line.to_str().unwrap().split(';').next().unwrap().to_owned()).collect()
+    }
+
+    fn session(line: &str, is_https: bool) -> Option<String> {
+        Cookies { request: &request(line), is_https }.get(Kind::Session)
+    }
+
+    #[test]
+    fn https_sessions_require_the_host_prefix() {
+        assert_eq!(set("", Kind::Session, "v2.a"), ["__Host-smartnode-pass=v2.a"]);
+        assert_eq!(session("smartnode-pass=v2.a", true), None);
+        assert_eq!(session("smartnode-pass=v2.a", false).unwrap(), "v2.a");
+        assert_eq!(session("smartnode-pass=old; __Host-smartnode-pass=v2.b", true).unwrap(), "v2.b");
+    }
+
+    #[test]
+    fn unversioned_values_keep_their_cookie_names() {
+        assert_eq!(set("", Kind::Session, "old"), ["smartnode-pass=old"]);
+        assert_eq!(set("", Kind::Pending("state"), "old"), ["smartnode-login=old"]);
+        assert_eq!(session("smartnode-pass=old", true).unwrap(), "old");
+    }
+
+    #[test]
+    fn the_oldest_pending_login_is_evicted_at_the_size_limit() {
+        let line =
+            ["pass", "login-a", "login-b", "login-c"].map(|name| format!("__Host-smartnode-{name}={:x<2500}", "v2."));
+        let lines = set(&line.join("; "), Kind::Pending("d"), "v2.d");
+        assert_eq!(lines, ["__Host-smartnode-login-a=", "__Host-smartnode-login-d=v2.d"]);
+    }
+
+    #[test]
+    fn machines_receive_no_login_cookies() {
+        let mut headers = request("__Host-smartnode-pass=1; a=2; smartnode-login-x=3; __Host-smartnode-login-y=4");
+        strip(&mut headers);
+        assert_eq!(headers[COOKIE], "a=2");
+    }
+}
