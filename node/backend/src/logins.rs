@@ -10,10 +10,10 @@ use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::redact::HIDDEN;
 use smartnode_api::types::{self, BeginLogin, BegunLogin, DoorLogin, FinishLogin, LoggedIn, Sso, parse_name};
-use smartnode_door::login::LIFETIMES;
+use smartnode_door::login::SESSION_SECONDS;
 use smartnode_machines::secrets::policies;
 use smartnode_outward::oidc::{self, LoginError, Person, Registration};
-use smartnode_traffic::door::passes::{CLIENT_SECRET, grants, registration};
+use smartnode_traffic::door::passes::{CLIENT_SECRET, LOGIN_LEVEL, grants, no_grant, registration};
 
 use super::NodeBackend;
 
@@ -29,11 +29,9 @@ fn none() -> Failure {
 
 fn failure(error: LoginError) -> Failure {
     match error {
-        LoginError::Away(why) => {
-            Failure::unreachable(format!("the provider of logins fails: {why}")).hint("tokens work without it")
-        }
-        LoginError::Refused(why) => Failure::denied(format!("the provider refuses this login: {why}")),
-        LoginError::Pending(_) => Failure::denied("the provider has not decided yet"),
+        LoginError::Away(reason) => Failure::unreachable(format!("the login provider is unavailable: {reason}"))
+            .hint("API tokens work without the provider"),
+        error => Failure::denied(format!("login refused: {error}")),
     }
 }
 
@@ -67,19 +65,25 @@ impl NodeBackend {
         Ok((provider, client))
     }
 
-    /// A token with the first role that a person has, in this tenant if one is named.
+    /// Creates a token for the first matching grant. With a `tenant`, its own grants come first, then those of its ancestors.
     async fn token_for(&self, provider: &Provider, person: &Person, tenant: Option<String>) -> Result<String> {
         let named = tenant.map(|tenant| parse_name("tenant", &tenant)).transpose()?;
-        let reaches = |grant: &&Grant| named.iter().zip(&grant.tenant).all(|(named, of)| self.is_below(named, of));
-        let Grant { tenant, role, .. } = grants(provider, person).find(reaches).cloned().ok_or_else(|| {
-            Failure::denied("none of your groups has a role here")
-                .hint("an operator gives groups roles: smartnode sso set --grant")
+        let own = grants(provider, person).find(|grant| named.is_none() || grant.tenant == named);
+        let inherited = grants(provider, person)
+            .find(|grant| named.iter().zip(&grant.tenant).any(|(named, ancestor)| self.is_below(named, ancestor)));
+        let cluster_wide = grants(provider, person).find(|grant| grant.tenant.is_none());
+        let Grant { tenant, role, .. } = own.or(inherited).or(cluster_wide).cloned().ok_or_else(|| {
+            Failure::denied(format!("login refused: {}", no_grant(person, named.as_ref())))
+                .hint("ask an operator to compare these claims with the grants: smartnode sso show")
         })?;
         let name = name_of(person);
         let id = &blake3::hash(format!("{} {}", provider.issuer, person.subject).as_bytes()).to_hex()[..12];
         let caller = Caller::new(format!("sso {} ({id})", name.as_ref().map_or("", Name::as_str)), Rights::Operator);
+        // Users can change their name at the provider, so only the ID identifies their tokens.
+        let suffix = format!(" ({id})");
+        let is_own = |creator: &str| creator.starts_with("sso ") && creator.ends_with(&suffix);
         let mut earlier: Vec<(u64, TokenId)> = self.cluster.ledger.read(|state| {
-            state.api_tokens.values().filter(|it| it.made_by == caller.subject).map(|it| (it.revision, it.id)).collect()
+            state.api_tokens.values().filter(|it| is_own(&it.made_by)).map(|it| (it.revision, it.id)).collect()
         });
         earlier.sort_unstable();
         let write = Write { caller, idempotency: None, if_revision: None, dry_run: false };
@@ -87,7 +91,7 @@ impl NodeBackend {
             // Another login may have ended it meanwhile.
             let _ = self.revoke_api_token(&write, id).await;
         }
-        let (services, from, ttl_ms) = (Vec::new(), Vec::new(), LIFETIMES[0] * 1_000);
+        let (services, from, ttl_ms) = (Vec::new(), Vec::new(), SESSION_SECONDS * 1_000);
         let new = NewApiToken { tenant, member: None, role: Some(role), name, services, from, ttl_ms };
         Ok(self.create_api_token(&write, new).await?.token)
     }
@@ -156,16 +160,22 @@ impl LoginBackend for NodeBackend {
 
     async fn begin_login(&self, BeginLogin { redirect_uri }: BeginLogin) -> Result<BegunLogin> {
         let (_, client) = self.provider()?;
+        let new_verifier = || oidc::verifier(draw(&*self.context.seams.entropy));
+        let verifier = new_verifier();
         if let Some(redirect) = redirect_uri {
-            let verifier = oidc::verifier(draw(&*self.context.seams.entropy));
             let url = self.oidc.begin(&client, &redirect, &verifier).await.map_err(failure)?;
-            return Ok(BegunLogin { url, state: Some(oidc::state(&verifier)), verifier, ..BegunLogin::default() });
+            let redirect_rejected = redirect == types::LOOPBACK_REDIRECT
+                && self.oidc.rejects_redirect(&client, &redirect, &new_verifier()).await;
+            let state = Some(oidc::state(&verifier));
+            return Ok(BegunLogin { url, state, verifier, redirect_rejected, ..BegunLogin::default() });
         }
-        let begun = self.oidc.begin_device(&client).await.map_err(failure)?;
+        let uses_pkce = self.cluster.ledger.read(|state| state.settings.feature_level >= LOGIN_LEVEL);
+        let begun = self.oidc.begin_device(&client, uses_pkce.then_some(verifier.as_str())).await.map_err(failure)?;
         Ok(BegunLogin {
             url: begun.verification_uri_complete.unwrap_or(begun.verification_uri),
             verifier: begun.device_code,
             state: None,
+            redirect_rejected: false,
             user_code: Some(begun.user_code),
             interval_ms: Some(begun.interval.unwrap_or(5).clamp(1, 60) * 1_000),
         })
@@ -183,20 +193,17 @@ impl LoginBackend for NodeBackend {
         };
         match person {
             Err(LoginError::Pending(slow_down)) => Ok(LoggedIn { token: None, slow_down }),
-            person => Ok(LoggedIn {
-                token: Some(self.token_for(&provider, &person.map_err(failure)?, tenant).await?),
-                slow_down: false,
-            }),
+            Err(error) => {
+                tracing::info!(%error, "failed to complete an SSO login");
+                Err(failure(error))
+            }
+            Ok(person) => {
+                Ok(LoggedIn { token: Some(self.token_for(&provider, &person, tenant).await?), slow_down: false })
+            }
         }
     }
 
     async fn set_door_login(&self, write: &Write, tenant: &Name, host: &str, login: DoorLogin) -> Result<()> {
-        let policy = (login == DoorLogin::Members).then_some(Policy::Door);
-        match self.set_policy(write, PolicyKey::new(PolicyKind::Door, Some(tenant), host), policy).await {
-            Err(failure) if login == DoorLogin::None && failure.refusal.code == fabric::codes::NOT_FOUND => {
-                self.check_tenant(tenant)
-            }
-            done => done,
-        }
+        self.set_domain_login(write, tenant, host, login).await
     }
 }

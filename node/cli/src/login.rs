@@ -5,12 +5,12 @@ use std::io::{IsTerminal, stdin};
 use clap::{Args, Subcommand};
 use fabric::ids::Digest;
 use serde::Serialize;
-use smartnode_api::client::{Address, Client, ca_with_fingerprint};
-use smartnode_api::failure::Class;
+use smartnode_api::client::Address;
 use smartnode_api::types::{List, WhoAmI};
 use smartnode_settings::config::{is_member, text};
 use smartnode_settings::error::{CliError, Exit, Result};
 
+use super::context::endpoints::{Endpoints, LoginUrl};
 use super::context::saved::{self, Login};
 use super::context::{CAS_OF_THIS_HOST, all, current, directory};
 use super::flags::Global;
@@ -45,9 +45,9 @@ pub enum ContextCommand {
 /// `context login`.
 #[derive(Debug, Args)]
 pub struct LoginArgs {
-    /// Address of the cluster's admin port: https://HOST or https://HOST:PORT
-    #[arg(value_name = "URL")]
-    url: Address,
+    /// Address of the admin port: https://HOST[:PORT][/PATH]. Without a port, 7421 and 443 are tried. Further URLs are fallbacks
+    #[arg(value_name = "URL", required = true)]
+    urls: Vec<LoginUrl>,
     /// Name of the context [default: the first part of the host's name]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
@@ -55,9 +55,12 @@ pub struct LoginArgs {
     /// --ca
     #[arg(long, value_name = "DIGITS")]
     fingerprint: Option<Digest>,
-    /// Log in at the cluster's provider in a browser, on any device, instead of by a token
+    /// Log in at the cluster's provider in a browser instead of with a token
     #[arg(long)]
     sso: bool,
+    /// Use only this login flow [default: browser, with device as a fallback]
+    #[arg(long, value_name = "FLOW", requires = "sso")]
+    sso_flow: Option<super::sso::Flow>,
 }
 
 /// A line of `context list`.
@@ -65,6 +68,7 @@ pub struct LoginArgs {
 struct ContextRow {
     name: String,
     admin: Option<String>,
+    fallbacks: Vec<String>,
     tenant: Option<String>,
     in_use: bool,
 }
@@ -77,7 +81,8 @@ impl Row for ContextRow {
     fn cells(&self, _: u64) -> Vec<String> {
         let or_none = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".into());
         let in_use = if self.in_use { "yes" } else { "-" };
-        vec![self.name.clone(), or_none(&self.admin), or_none(&self.tenant), in_use.into()]
+        let addresses = self.fallbacks.iter().fold(or_none(&self.admin), |all, next| format!("{all}, {next}"));
+        vec![self.name.clone(), addresses, or_none(&self.tenant), in_use.into()]
     }
 }
 
@@ -85,7 +90,7 @@ impl Row for ContextRow {
 fn name_of(address: &Address) -> String {
     let authority = match address {
         Address::Unix(_) => "local",
-        Address::Tcp(authority) | Address::Tls(authority) => authority.rsplit_once(':').map_or("", |(host, _)| host),
+        Address::Tcp(_) | Address::Tls(_) => address.host(),
     };
     let is_ip = authority.starts_with('[') || authority.chars().all(|c| c.is_ascii_digit() || c == '.');
     let name = if is_ip { authority } else { authority.split('.').next().unwrap_or_default() };
@@ -106,6 +111,7 @@ pub async fn run(global: &Global, command: ContextCommand) -> Result<()> {
                 in_use: used.as_ref() == Some(&name),
                 name,
                 admin: context.admin,
+                fallbacks: context.fallbacks,
                 tenant: context.tenant,
             });
             let (items, unreachable) = (shown.collect(), Vec::new());
@@ -151,26 +157,21 @@ fn in_use(global: &Global, name: &str) -> String {
     }
 }
 
-async fn login(global: &Global, LoginArgs { url, name, fingerprint, sso }: LoginArgs) -> Result<()> {
-    let name = name.unwrap_or_else(|| name_of(&url));
+async fn login(global: &Global, LoginArgs { urls, name, fingerprint, sso, sso_flow }: LoginArgs) -> Result<()> {
+    let name = name.unwrap_or_else(|| name_of(urls[0].address()));
     if !saved::is_name(&name) {
         return Err(CliError::new(Exit::Usage, "the name of a context has letters, digits, '-', '_' and '.'")
             .hint("choose one: --name NAME"));
     }
     let named = global.ca.as_deref().filter(|path| path.as_os_str() != CAS_OF_THIS_HOST);
-    let ca = match (fingerprint, named) {
-        (Some(fingerprint), _) => Some(ca_with_fingerprint(&url, fingerprint).await?),
-        (None, Some(path)) => Some(named_cas(path)?),
-        (None, None) => None,
-    };
-    let client = |token: Option<String>| match (&url, &ca, Client::new(url.clone(), token)) {
-        (Address::Tls(_), Some(ca), client) => Ok(client.trusting(ca.clone())),
-        (Address::Tls(_), None, client) => client.trusting_this_host(),
-        // Without TLS, the client sends the token to this host's own node alone.
-        (.., client) => Ok(client),
-    };
+    let ca = named.filter(|_| fingerprint.is_none()).map(named_cas).transpose()?;
+    let endpoints = Endpoints::resolve(&urls, fingerprint, ca).await?;
+    if let Some(warning) = &endpoints.warning {
+        say(global, &format!("warning: {warning}"));
+    }
+    let client = |token: Option<String>| endpoints.client(token);
     let token = match global.token_file.as_deref().filter(|path| path.as_os_str() != "-") {
-        _ if sso => super::sso::log_in(&mut client(None)?, global.tenant.clone()).await?,
+        _ if sso => super::sso::log_in(&mut client(None)?, global.tenant.clone(), sso_flow).await?,
         Some(path) => named_token(path)?,
         None if stdin().is_terminal() => text::pasted(&unseen("API token")?),
         None => text::pasted(&first_line_of_stdin()?),
@@ -180,15 +181,12 @@ async fn login(global: &Global, LoginArgs { url, name, fingerprint, sso }: Login
             .hint("paste it, pipe it in, or name its file: --token-file FILE"));
     }
     let mut client = client(Some(token.clone()))?;
-    let me: WhoAmI = client.get("/v1/whoami").await.map_err(|failure| match failure.class {
-        Class::Denied if ca.is_none() => {
-            failure.hint("name the CA: --fingerprint, as smartnode token create --api prints it")
-        }
-        _ => failure,
-    })?;
+    let me: WhoAmI = client.get("/v1/whoami").await?;
     let tenant = global.tenant.clone().or_else(|| me.tenant.clone());
-    let (directory, ca) = (directory()?, ca.map(|ca| ca.to_pem()));
-    saved::save(&directory, &name, &Login { admin: url.to_string(), ca, token, tenant })?;
+    let (directory, ca) = (directory()?, endpoints.ca.map(|ca| ca.to_pem()));
+    let mut fallbacks: Vec<String> = endpoints.addresses.iter().map(Address::to_string).collect();
+    let admin = fallbacks.remove(0);
+    saved::save(&directory, &name, &Login { admin, fallbacks, ca, token, tenant })?;
     saved::choose(&directory, Some(&name))?;
     say(global, &format!("logged in as {}. {}", member::words(&me), in_use(global, &name)));
     Ok(())

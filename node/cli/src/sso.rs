@@ -1,27 +1,24 @@
 //! `sso`: the provider through which people log in, and the login of the command line there.
 
+mod flows;
+mod loopback;
+
 use std::path::PathBuf;
-use std::time::Duration;
 
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::model::AccessRole;
 use serde_json::json;
-use smartnode_api::client::Client;
 use smartnode_api::failure::Class;
-use smartnode_api::types::{BeginLogin, BegunLogin, FinishLogin, Grant, LoggedIn, Sso};
+use smartnode_api::types::{Grant, Sso};
 use smartnode_settings::config::text;
-use smartnode_settings::error::{CliError, Exit, Result};
-use tokio::time::{Instant, sleep};
+use smartnode_settings::error::Result;
 
+pub use self::flows::{Flow, log_in};
 use super::files::cannot;
 use super::output;
 use super::session::Session;
 
-/// Time for a person to log in.
-const PATIENCE: Duration = Duration::from_secs(600);
-/// By so much the pause grows when the provider asks for that (RFC 8628, 3.5).
-const SLOWER: Duration = Duration::from_secs(5);
 /// Longest file with a secret.
 const SECRET_BYTES_MAX: u64 = 4_096;
 
@@ -115,24 +112,4 @@ pub async fn run(session: &mut Session, command: SsoCommand) -> Result<()> {
             session.say_done("people get in by tokens alone")
         }
     }
-}
-
-/// Lets the person log in at the provider in any browser, and returns their token.
-pub async fn log_in(client: &mut Client, tenant: Option<String>) -> Result<String> {
-    let begun: BegunLogin = client.send(Method::POST, "/v1/login/begin", &BeginLogin::default()).await?;
-    let words = format!("open {} and confirm the code {}", begun.url, begun.user_code.unwrap_or_default());
-    output::is_taken(anstream::stderr(), words.replace(char::is_control, "") + "\n")?;
-    let (asked, deadline) =
-        (FinishLogin { verifier: begun.verifier, tenant, ..FinishLogin::default() }, Instant::now() + PATIENCE);
-    let (mut pause, mut why) = (Duration::from_millis(begun.interval_ms.unwrap_or(5_000)), None);
-    while Instant::now() < deadline {
-        sleep(pause).await;
-        match client.send(Method::POST, "/v1/login/finish", &asked).await {
-            Ok(LoggedIn { token: Some(token), .. }) => return Ok(token),
-            Ok(LoggedIn { slow_down, .. }) => (pause, why) = (pause + SLOWER * u32::from(slow_down), None),
-            Err(failure) if failure.class == Class::Unreachable => why = Some(failure),
-            Err(failure) => return Err(failure.into()),
-        }
-    }
-    Err(why.map_or_else(|| CliError::new(Exit::Timeout, "nobody has logged in within ten minutes"), CliError::from))
 }

@@ -13,16 +13,20 @@ use crate::extract::{At, Input};
 use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::rights;
-use crate::types::{BeginLogin, BegunLogin, FinishLogin, LoggedIn, LoginWays, SetDoorLogin, Sso};
+use crate::types::{BeginLogin, BegunLogin, FinishLogin, LOOPBACK_REDIRECT, LoggedIn, LoginWays, SetDoorLogin, Sso};
 
-/// Refuses a browser that comes back to another place than this port, whose gate has checked `Origin`. Tenants see the codes that
+/// Allows redirects only to the CLI's loopback listener and to this port, whose gate has checked `Origin`. Tenants see the codes that
 /// come back to their own domains, and must not get API tokens for them.
 fn check_return(headers: &HeaderMap, redirect_uri: Option<&String>) -> Result<()> {
-    let Some(uri) = redirect_uri else { return Ok(()) };
+    let Some(uri) = redirect_uri.filter(|uri| *uri != LOOPBACK_REDIRECT) else { return Ok(()) };
     let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
     match origin.and_then(|origin| uri.strip_prefix(origin)) {
         Some(path) if path.starts_with('/') && !path.contains("/.smartnode/") => Ok(()),
-        _ => Err(Failure::invalid("redirect_uri", uri, "a page of this port, whose Origin the request has")),
+        _ => Err(Failure::invalid(
+            "redirect_uri",
+            uri,
+            format!("a page at the request's Origin, or {LOOPBACK_REDIRECT}"),
+        )),
     }
 }
 
@@ -111,7 +115,9 @@ mod tests {
         let headers = HeaderMap::from_iter([(ORIGIN, "https://cluster.example".parse().unwrap())]);
         let may = |headers: &HeaderMap, uri: &str| check_return(headers, Some(&uri.to_owned())).is_ok();
         assert!(may(&headers, "https://cluster.example/") && !may(&HeaderMap::new(), "https://cluster.example/"));
+        assert!(may(&HeaderMap::new(), LOOPBACK_REDIRECT));
         for other in [
+            "http://127.0.0.1:8080/callback",
             "https://shop.example/",
             "https://cluster.example.eve.example/",
             "https://cluster.example/.smartnode/callback",

@@ -4,6 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use super::access::AccessRole;
 
+/// The address on which the CLI receives the provider's redirect. The port is fixed because many providers compare it.
+pub const LOOPBACK_ADDRESS: &str = "127.0.0.1:7423";
+/// The redirect URI of the CLI.
+pub const LOOPBACK_REDIRECT: &str = "http://127.0.0.1:7423/callback";
+
 /// The role that the people of a group have.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -53,7 +58,7 @@ pub struct LoginWays {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BeginLogin {
-    /// The page of this port to which a browser comes back. Without it the person logs in on another device.
+    /// A page of this port, or `http://127.0.0.1:7423/callback` for a native client. Omit it for the device flow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redirect_uri: Option<String>,
 }
@@ -75,6 +80,9 @@ pub struct BegunLogin {
     /// For another device: the pause between two attempts to finish.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval_ms: Option<u64>,
+    /// The provider rejected a trial request with the loopback redirect URI, which is probably not registered.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub redirect_rejected: bool,
 }
 
 /// The end of a login.

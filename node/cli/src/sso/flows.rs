@@ -1,0 +1,162 @@
+//! `context login --sso`. A provider reports an unregistered redirect URI only to the browser, so the device flow runs beside
+//! the authorization code flow, and the first one to finish wins.
+
+use std::future::pending;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::ValueEnum;
+use smartnode_api::client::Client;
+use smartnode_api::failure::Class;
+use smartnode_api::types::{BeginLogin, BegunLogin, FinishLogin, LOOPBACK_ADDRESS, LOOPBACK_REDIRECT, LoggedIn};
+use smartnode_settings::error::{CliError, Exit, Result};
+use tokio::net::TcpListener;
+use tokio::time::sleep;
+
+use super::loopback::receive_code;
+use crate::{output, ui};
+
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(600);
+/// Added to the polling interval on `slow_down` (RFC 8628, 3.5).
+const SLOW_DOWN: Duration = Duration::from_secs(5);
+
+/// `--sso-flow`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Flow {
+    /// Authorization code flow, in a browser on this host
+    Browser,
+    /// Device flow, in a browser on any device
+    Device,
+}
+
+struct BrowserLogin {
+    listener: TcpListener,
+    login: BegunLogin,
+}
+
+fn print(line: &str) {
+    let _ = output::is_taken(anstream::stderr(), line.replace(char::is_control, "") + "\n");
+}
+
+async fn begin(client: &mut Client, redirect_uri: Option<String>) -> Result<BegunLogin> {
+    Ok(client.send(Method::POST, "/v1/login/begin", &BeginLogin { redirect_uri }).await?)
+}
+
+async fn begin_in_browser(client: &mut Client) -> Result<BrowserLogin> {
+    let login = begin(client, Some(LOOPBACK_REDIRECT.to_owned())).await?;
+    let listener = TcpListener::bind(LOOPBACK_ADDRESS).await.map_err(|error| {
+        CliError::new(Exit::Conflict, format!("failed to listen on {LOOPBACK_ADDRESS}: {error}"))
+            .hint("stop the other login or program that uses this port")
+    })?;
+    Ok(BrowserLogin { listener, login })
+}
+
+/// Starts the chosen flow, or all that are available. At least one is returned.
+async fn begin_flows(client: &mut Client, flow: Option<Flow>) -> Result<(Option<BrowserLogin>, Option<BegunLogin>)> {
+    match flow {
+        Some(Flow::Browser) => Ok((Some(begin_in_browser(client).await?), None)),
+        Some(Flow::Device) => Ok((None, Some(begin(client, None).await?))),
+        None => match (begin_in_browser(client).await, begin(client, None).await) {
+            (browser, Ok(device)) => Ok((browser.ok().filter(|it| !it.login.redirect_rejected), Some(device))),
+            (Ok(browser), Err(_)) => Ok((Some(browser), None)),
+            // Version 0.4 rejects the loopback redirect as invalid, so only the other error is useful.
+            (Err(browser), Err(device)) => Err(if browser.exit == Exit::Failed { device } else { browser }),
+        },
+    }
+}
+
+fn open_browser(url: &str) -> bool {
+    // The URL comes from the network, and must not be taken for an option or a file.
+    let is_web = url.starts_with("https://") || url.starts_with("http://");
+    ui::browser_program().filter(|_| is_web).is_some_and(|program| {
+        Command::new(program).arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().is_ok()
+    })
+}
+
+/// Prints the instructions, the preferred flow first.
+fn prompt(browser: Option<&BegunLogin>, device: Option<&BegunLogin>, is_opened: bool) {
+    if browser.is_some_and(|login| login.redirect_rejected) {
+        print(&format!("warning: the provider may reject this login; register {LOOPBACK_REDIRECT} as a redirect URI"));
+    }
+    let verb = if is_opened { "opened" } else { "open" };
+    let browser = browser.map(|login| format!("{verb} {} in a browser on this host", login.url));
+    let device = device
+        .map(|login| format!("open {} and confirm the code {}", login.url, login.user_code.as_deref().unwrap_or("")));
+    let lines = if is_opened { [browser, device] } else { [device, browser] };
+    for (line, prefix) in lines.into_iter().flatten().zip(["", "alternatively, "]) {
+        print(&format!("{prefix}{line}"));
+    }
+}
+
+/// Polls until the user has confirmed the code. `outage` holds the last temporary error.
+async fn poll_device(
+    client: &mut Client,
+    login: BegunLogin,
+    tenant: Option<String>,
+    outage: &mut Option<CliError>,
+) -> Result<String> {
+    let request = FinishLogin { verifier: login.verifier, tenant, ..FinishLogin::default() };
+    let mut interval = Duration::from_millis(login.interval_ms.unwrap_or(5_000));
+    loop {
+        sleep(interval).await;
+        *outage = None;
+        match client.send(Method::POST, "/v1/login/finish", &request).await {
+            Ok(LoggedIn { token: Some(token), .. }) => return Ok(token),
+            Ok(LoggedIn { slow_down, .. }) => interval += SLOW_DOWN * u32::from(slow_down),
+            Err(failure) if matches!(failure.class, Class::Unreachable | Class::Busy) => *outage = Some(failure.into()),
+            Err(failure) => return Err(failure.into()),
+        }
+    }
+}
+
+/// Reports a failed flow and waits for the other one, or returns the error if no other is running.
+async fn fall_back(flow: &str, error: CliError, has_fallback: &AtomicBool) -> Result<String> {
+    if !has_fallback.swap(false, Ordering::Relaxed) {
+        return Err(error);
+    }
+    print(&format!("{flow} flow failed ({}); use the other URL", error.cause));
+    pending().await
+}
+
+async fn finish_in_browser(
+    mut client: Client,
+    browser: Option<BrowserLogin>,
+    tenant: Option<String>,
+    has_fallback: &AtomicBool,
+) -> Result<String> {
+    let Some(BrowserLogin { listener, login }) = browser else { return pending().await };
+    let code = match receive_code(&listener, &login.state.unwrap_or_default()).await {
+        // The client may be registered for the device flow only.
+        Err(error) if error.exit != Exit::Denied => return fall_back("browser", error, has_fallback).await,
+        code => Some(code?),
+    };
+    let request =
+        FinishLogin { verifier: login.verifier, code, redirect_uri: Some(LOOPBACK_REDIRECT.to_owned()), tenant };
+    let LoggedIn { token, .. } = client.send(Method::POST, "/v1/login/finish", &request).await?;
+    token.ok_or_else(|| CliError::new(Exit::Denied, "the provider did not complete the login"))
+}
+
+/// Logs the user in at the cluster's provider, and returns an API token.
+pub async fn log_in(client: &mut Client, tenant: Option<String>, flow: Option<Flow>) -> Result<String> {
+    let (browser, device) = begin_flows(client, flow).await?;
+    let is_opened = browser.as_ref().is_some_and(|browser| open_browser(&browser.login.url));
+    prompt(browser.as_ref().map(|browser| &browser.login), device.as_ref(), is_opened);
+    let has_fallback = AtomicBool::new(browser.is_some() && device.is_some());
+    let (in_browser, mut outage) = (finish_in_browser(client.another(), browser, tenant.clone(), &has_fallback), None);
+    let on_device = async {
+        let Some(login) = device else { return pending().await };
+        match poll_device(client, login, tenant, &mut outage).await {
+            // A provider may issue a device code and only then refuse the client.
+            Err(error) if is_opened => fall_back("device", error, &has_fallback).await,
+            outcome => outcome,
+        }
+    };
+    tokio::select! {
+        outcome = in_browser => return outcome,
+        outcome = on_device => return outcome,
+        () = sleep(LOGIN_TIMEOUT) => {}
+    }
+    Err(outage.unwrap_or_else(|| CliError::new(Exit::Timeout, "the login was not completed within 10 minutes")))
+}
