@@ -115,6 +115,7 @@ pub async fn run(session: &mut Session, command: ServiceCommand) -> Result<()> {
         ServiceCommand::Scale(args) => scale(session, &args).await,
         ServiceCommand::Rollback { name, to } => ask(session, &name, "/rollback", &json!(RollBackService { to })).await,
         ServiceCommand::Resume { name } => ask(session, &name, "/resume", &json!({})).await,
+        ServiceCommand::RotateToken { name } => rotate_token(session, &name).await,
         ServiceCommand::Run { name } => ask(session, &name, "/run", &json!({})).await,
         ServiceCommand::Delete { names, force } => delete(session, &names, force).await,
         ServiceCommand::Logs(args) => logs::run(session, args).await,
@@ -155,8 +156,15 @@ async fn create(session: &mut Session, args: CreateServiceArgs) -> Result<()> {
     };
     let collection = session.tenant_path("services");
     let made: Service = session.write(Method::POST, &collection, &CreateService { name, spec }).await?;
+    warn_if_blocked(session, &made);
     let made = wait(session, made).await?;
     print(session, &made)
+}
+
+fn warn_if_blocked(session: &Session, service: &Service) {
+    if let Some(reason) = &service.waiting {
+        session.say(&format!("warning: some machines of {} cannot be created: {reason}", service.name));
+    }
 }
 
 fn told(name: &str, changes: &ServiceChanges, dry: bool) -> String {
@@ -183,6 +191,7 @@ async fn change(session: &mut Session, name: &str, body: &UpdateService) -> Resu
     let updated: UpdatedService = session.write(Method::PATCH, &path, body).await?;
     session.say(&told(name, &updated.changes, session.global.dry_run));
     let UpdatedService { service, changes } = updated;
+    warn_if_blocked(session, &service);
     let updated = UpdatedService { service: wait(session, service).await?, changes };
     output::one(session.global.output, &updated, name, || format!("{name}\n"))
 }
@@ -219,6 +228,19 @@ async fn scale(session: &mut Session, args: &ScaleArgs) -> Result<()> {
 async fn ask(session: &mut Session, name: &str, verb: &str, body: &Value) -> Result<()> {
     let service: Service = session.write(Method::POST, &path(session, name, verb), body).await?;
     let service = wait(session, service).await?;
+    print(session, &service)
+}
+
+async fn rotate_token(session: &mut Session, name: &str) -> Result<()> {
+    let service: Service = session.write(Method::POST, &path(session, name, "/rotate-token"), &json!({})).await?;
+    let (next, is_replacing) = match service.rollout.state {
+        _ if service.spec.job.is_some() => ("the next run gets the new token", false),
+        RolloutState::Paused => ("resume or roll back its paused update to replace its machines", false),
+        _ => ("a rolling update gives its machines the new token", true),
+    };
+    let verb = if session.global.dry_run { "would revoke" } else { "revoked" };
+    session.say(&format!("{verb} the token of {name}; {next}"));
+    let service = if is_replacing { wait(session, service).await? } else { service };
     print(session, &service)
 }
 

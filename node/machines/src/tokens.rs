@@ -10,10 +10,11 @@ use crate::secrets::keys;
 /// Context of the key derivation. Changing it invalidates all tokens.
 const PURPOSE: &str = "smartnode tokens of services v1";
 
-/// Authenticates a service with the key. A service that is created again under the same name gets another proof.
+/// Authenticates one token generation of a service. Tokens issued before version 0.5 have no generation.
 fn proof(key: &[u8; 32], service: &ServiceRecord) -> blake3::Hash {
     let ServiceRecord { tenant, name, created_ms, .. } = service;
-    blake3::keyed_hash(key, format!("{tenant}/{name}/{created_ms}").as_bytes())
+    let generation = service.options.token_generation.map(|index| format!("/{index}")).unwrap_or_default();
+    blake3::keyed_hash(key, format!("{tenant}/{name}/{created_ms}{generation}").as_bytes())
 }
 
 /// The token of a service, for its machines; none where this node has no key of the CA.
@@ -72,6 +73,13 @@ mod tests {
         state.services.insert(place.clone(), web.clone());
         assert_eq!(refused(&state, &own), "unauthenticated", "it was made again");
         let own = token(&state, &web).unwrap();
+        let released = format!("default/web/{}", web.created_ms);
+        assert_eq!(proof(&[7; 32], &web), blake3::keyed_hash(&[7; 32], released.as_bytes()));
+        web.rotate_token(9, 0);
+        state.services.insert(place.clone(), web.clone());
+        assert_eq!(refused(&state, &own), "unauthenticated", "rotated");
+        let own = token(&state, &web).unwrap();
+        assert_eq!(service_of(&state, &own), Ok(place.clone()));
         web.spec.machine.options.api = false;
         state.services.insert(place, web);
         assert_eq!(refused(&state, &own), "unauthenticated", "it wants none any more");

@@ -47,6 +47,11 @@ pub enum ServiceCommand {
         /// Name of the service.
         name: String,
     },
+    /// Revoke the token of a service with --api, and replace its machines so that they get a new one
+    RotateToken {
+        /// Name of the service.
+        name: String,
+    },
     /// Run a job once, now
     Run {
         /// Name of the job.

@@ -1,0 +1,34 @@
+//! Generations of service tokens. A generation is a ledger index, so a revoked token is never issued again.
+
+use fabric::model::ServiceRecord;
+use fabric::rpc::Refusal;
+
+use super::State;
+use crate::codes;
+use crate::limits::TOKEN_ROTATION_LEVEL;
+
+impl State {
+    /// The generation of a token that the current entry issues. None while some nodes ignore generations.
+    pub(super) fn next_token_generation(&self) -> Option<u64> {
+        (self.settings.feature_level >= TOKEN_ROTATION_LEVEL).then(|| self.revision())
+    }
+
+    pub(super) fn with_rotated_token(&self, service: &ServiceRecord) -> Result<ServiceRecord, Refusal> {
+        let name = &service.name;
+        if !service.spec.machine.options.api {
+            return Err(Refusal::new(codes::INVALID, format!("service {name} has no token to rotate"))
+                .field("service", name)
+                .hint(format!("to issue one: smartnode service update {name} --set api=true")));
+        }
+        let mut rotated = service.clone();
+        rotated.rotate_token(self.revision(), self.now_ms());
+        Ok(rotated)
+    }
+}
+
+/// Issues a new token if a change has just enabled API access.
+pub(super) fn issue_if_enabled(service: &mut ServiceRecord, was_enabled: bool, generation: Option<u64>, now_ms: u64) {
+    if let Some(generation) = generation.filter(|_| service.spec.machine.options.api && !was_enabled) {
+        service.rotate_token(generation, now_ms);
+    }
+}
