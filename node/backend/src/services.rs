@@ -40,6 +40,14 @@ impl NodeBackend {
         (found.statuses, found.unreachable)
     }
 
+    /// The quota or limit that will keep a service from getting all its replicas.
+    fn exceeded_limit(&self, write: &Write, service: &ServiceRecord) -> Option<String> {
+        let token = self.actor(&write.caller).ok().filter(|_| service.spec.job.is_none())?.tenant;
+        let wanted = [(service.name.clone(), ServiceSpec { replicas: service.replicas(), ..service.spec.clone() })];
+        let checked = self.cluster.ledger.read(|state| state.check_demand(&service.tenant, token.as_ref(), &wanted, &[]));
+        checked.err().map(|refusal| refusal.message)
+    }
+
     fn service_view(&self, mut record: ServiceRecord, statuses: &BTreeMap<MachineId, MachineStatus>) -> ServiceView {
         if let Some(refusal) = blocked_replacements(&self.cluster, &record).into_values().next() {
             record.waiting.get_or_insert(refusal.message);
@@ -101,6 +109,7 @@ impl ServiceBackend for NodeBackend {
         spec: ServiceSpec,
     ) -> Result<ServiceView> {
         check_times(&spec)?;
+        self.check_protections(tenant, None, &spec.machine)?;
         let machine = self.with_default_network(write, tenant, &spec.machine).await?;
         let order = ServiceOrder { spec: ServiceSpec { machine, ..spec }, pull: false };
         let ask = Box::new(ServiceAsk::Create(Box::new(order.clone())));
@@ -110,7 +119,9 @@ impl ServiceBackend for NodeBackend {
             let image = self.digest_of(tenant, &order.spec.machine.image);
             ServiceRecord::new((tenant.clone(), name.clone()), order.spec, image, self.cluster.now_ms())
         });
-        Ok(self.service_view(self.cluster.ledger.as_written(&outcome, record), &BTreeMap::new()))
+        let mut record = self.cluster.ledger.as_written(&outcome, record);
+        record.waiting = self.exceeded_limit(write, &record);
+        Ok(self.service_view(record, &BTreeMap::new()))
     }
 
     async fn list_services(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<ServiceView>> {
@@ -149,12 +160,14 @@ impl ServiceBackend for NodeBackend {
             if (order.pull || after.image != before.image) && self.digest_of(tenant, &after.image) != record.image {
                 super::guest_image::check_new_image("service", name.as_str(), before, after)?;
             }
+            self.check_protections(tenant, Some(before), after)?;
             check_times(&order.spec)?;
             order.spec.machine = self.with_default_network(write, tenant, &order.spec.machine).await?;
         }
         let ask = ServiceAsk::Change { change: change.clone(), expected_revision: write.if_revision };
         let command = Command::Service { tenant: tenant.clone(), name: name.clone(), ask: Box::new(ask) };
         let outcome = self.write(write, command).await?;
+        let is_new_spec = matches!(change, ServiceChange::Spec(_));
         match change {
             // After a dry run the ledger still has the old spec.
             ServiceChange::Spec(order) if write.dry_run => {
@@ -164,6 +177,9 @@ impl ServiceBackend for NodeBackend {
                 record.spec = order.spec;
             }
             _ => record = self.cluster.ledger.as_written(&outcome, self.service_record(tenant, name).unwrap_or(record)),
+        }
+        if is_new_spec {
+            record.waiting = self.exceeded_limit(write, &record);
         }
         Ok(self.service_view(record, &BTreeMap::new()))
     }

@@ -21,10 +21,10 @@ static OF_CONNECTION: [HeaderName; 8] = [
 ];
 
 /// Headers that programs expect from a proxy only, beside those that begin with [`CLAIM`]. Those of clients are
-/// removed.
-const CLAIMS: [&str; 3] = ["forwarded", "proxy", "x-real-ip"];
+/// removed. Names are compared without punctuation.
+const CLAIMS: [&str; 3] = ["forwarded", "proxy", "xrealip"];
 /// Some programs also trust `x-forwarded-ssl` or `x-forwarded-prefix`, for example.
-const CLAIM: &str = "x-forwarded-";
+const CLAIM: &str = "xforwarded";
 
 /// Origin of a request, for the headers that tell a machine about it.
 #[derive(Debug, Clone, Copy)]
@@ -58,6 +58,18 @@ fn begin_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(UPGRADE, protocol);
 }
 
+/// Removes the headers or trailers that only the ingress may set. CGI servers and frameworks map different punctuation
+/// to the same variable name, so only letters and digits count.
+pub(crate) fn remove_identity_claims(fields: &mut HeaderMap) {
+    let is_claim = |name: &&HeaderName| {
+        let name: String = name.as_str().chars().filter(char::is_ascii_alphanumeric).collect();
+        name.starts_with(CLAIM) || CLAIMS.contains(&name.as_str())
+    };
+    for name in fields.keys().filter(is_claim).cloned().collect::<Vec<_>>() {
+        fields.remove(name);
+    }
+}
+
 /// Turns the headers of a client's request into those of the request to a machine.
 pub fn to_machine(headers: &mut HeaderMap, origin: Origin<'_>) {
     let protocol = upgrade_of(headers);
@@ -67,14 +79,7 @@ pub fn to_machine(headers: &mut HeaderMap, origin: Origin<'_>) {
     }
     // The front door's HTTP server asks the client for the body itself, if the client waits for that.
     headers.remove(EXPECT);
-    // Some programs read `_` in a header's name as `-`.
-    let claims = |name: &&HeaderName| {
-        let name = name.as_str().replace('_', "-");
-        name.starts_with(CLAIM) || CLAIMS.contains(&name.as_str())
-    };
-    for name in headers.keys().filter(claims).cloned().collect::<Vec<_>>() {
-        headers.remove(name);
-    }
+    remove_identity_claims(headers);
     // HTTP/2 may split cookies into several headers (RFC 9113, section 8.2.3).
     if headers.get_all(COOKIE).iter().nth(1).is_some() {
         let cookies: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
@@ -156,6 +161,19 @@ mod tests {
         );
         let lines = sent(&[], "2001:db8::7");
         assert!(lines[0].starts_with("forwarded: for=\"[2001:db8::7]\";"), "{lines:?}");
+    }
+
+    #[test]
+    fn identity_headers_are_removed_in_every_spelling() {
+        let mut fields = headers(&[("x-forward-to", "1")]);
+        for separator in "!#$%&'*+-.^_`|~".split("").chain(["--"]) {
+            for name in ["X Forwarded Email", "X-Forwarded Groups", " x-forwarded-user", "X Real IP", "Forwarded "] {
+                let name: HeaderName = name.replace(' ', separator).parse().unwrap();
+                fields.append(name, HeaderValue::from_static("forged"));
+            }
+        }
+        remove_identity_claims(&mut fields);
+        assert_eq!(fields, headers(&[("x-forward-to", "1")]));
     }
 
     #[test]

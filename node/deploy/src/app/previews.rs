@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 
 use fabric::codes;
-use fabric::model::SERVICE_LABEL;
+use fabric::model::{self, SERVICE_LABEL};
 use serde_json::{Value, json};
 use smartnode_api::backend::Result;
 use smartnode_api::failure::Failure;
-use smartnode_api::types::{AppPart, AppPreview, MachineSpec, Publish, Share};
+use smartnode_api::types::{AppPart, AppPreview, Domain, MachineSpec, Publish, Share};
 
 use super::database;
 use super::rollout::{between, create, free_port, is_begun, patch, replace, settle};
@@ -54,12 +54,30 @@ pub async fn run(job: &Job<'_>, app: &Service, version: u32, old: Option<&Servic
     match old.map(|old| &old.spec.machine) {
         _ if is_begun(job, &name) => {}
         Some(old) => patch(job, &name, with_share(between(old, &machine(old.publish.clone())))).await?,
+        None if requires_login(job, app).await? => {
+            create(job, &name, with_share(json!({ "machine": machine(vec![]) })), false).await?;
+            job.say(format!(
+                "version {version} has no public port because the app requires a login; \
+                 to reach it: smartnode machine forward {name}-1 {PORT}:{PORT}"
+            ));
+        }
         None => {
             let port = Publish::new(free_port(job).await?, PORT);
             create(job, &name, with_share(json!({ "machine": machine(vec![port]) })), false).await?;
         }
     }
     settle(job, &name).await
+}
+
+/// Whether a published port would open a new path around the login of one of the app's domains.
+async fn requires_login(job: &Job<'_>, app: &Service) -> Result<bool> {
+    let machine = &app.spec.machine;
+    if !machine.publish.is_empty() {
+        return Ok(false);
+    }
+    let routes: Vec<Domain> = job.list("domains", None).await?;
+    let mut domains = machine.domains.iter().filter_map(|text| model::Domain::parse(text));
+    Ok(domains.any(|domain| routes.iter().any(|route| route.login && route.domain == domain.host)))
 }
 
 /// Refuses an app that cannot run two versions at once.

@@ -1,0 +1,38 @@
+//! Decides which login requirement protects a host name.
+//!
+//! A requirement is stored in one tenant, but another tenant may serve the host later. It keeps applying then, provided
+//! that its author has authority over the name.
+
+use std::collections::BTreeSet;
+
+use fabric::model::Name;
+
+use super::domains::hosts;
+use super::{PolicyRecord, State};
+use crate::command::{PolicyKey, PolicyKind};
+
+/// Below this feature level, some ingress nodes enforce only the requirements of the serving tenant itself.
+pub const INHERITED_LOGIN_LEVEL: u32 = 5;
+
+impl State {
+    /// The tenants whose machines or services use a host name. Scans all specs.
+    pub fn tenants_serving(&self, host: &str) -> BTreeSet<Name> {
+        let users = self.specs().filter(|(_, spec)| hosts(&spec.options.domains).any(|used| used == host));
+        users.map(|(tenant, _)| tenant.clone()).collect()
+    }
+
+    /// The key of a login requirement that applies while `server` serves `host`.
+    pub fn domain_login(&self, server: &Name, host: &str) -> Option<&PolicyKey> {
+        let own = self.policies.get(&PolicyKey::new(PolicyKind::Door, Some(server), host));
+        let mut candidates = own.into_iter().chain(self.policies_of(PolicyKind::Door));
+        candidates.find(|login| login.key.name == host && self.login_applies(login, server)).map(|login| &login.key)
+    }
+
+    /// Whether `login` was set by an operator, in or above the serving tenant, or within the tenant that owns the domain.
+    pub(crate) fn login_applies(&self, login: &PolicyRecord, server: &Name) -> bool {
+        let Some(tenant) = &login.key.tenant else { return false };
+        login.by.is_none()
+            || self.is_within(server, tenant)
+            || self.domain_of(&login.key.name).is_some_and(|owner| self.is_within(tenant, &owner.tenant))
+    }
+}
