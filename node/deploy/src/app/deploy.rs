@@ -3,7 +3,7 @@
 use fabric::codes;
 use fabric::human;
 use fabric::ids::Digest;
-use fabric::model::{KV_SOCKET, NODE_SOCKETS};
+use fabric::model::{Domain, KV_SOCKET, NODE_SOCKETS};
 use fabric::rpc::Refusal;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -106,6 +106,14 @@ fn place(name: &str, before: Option<&Service>) -> String {
     let command = before.map_or(&[][..], |app| &app.spec.machine.command);
     let known = command.windows(2).find(|words| words[0] == "--packed").map(|words| words[1].clone());
     known.unwrap_or_else(|| format!("/var/cache/smartnode/apps/{name}/app.json"))
+}
+
+/// Routes a domain without a port to the app's port. Invalid domains are left for the service's validation.
+fn with_app_port(text: &str) -> String {
+    match Domain::parse(text) {
+        Some(domain) => Domain { port: domain.port.or(Some(PORT)), ..domain }.to_string(),
+        None => text.to_owned(),
+    }
 }
 
 /// The number of instances, as fields of a service's spec.
@@ -236,7 +244,7 @@ impl Deploy {
             env: env.iter().map(|(key, value)| (format!("{APP_VARIABLE}{key}"), value.clone())).collect(),
             burst_memory_bytes: Some(limits.memory_bytes.saturating_mul(2).saturating_add(program)),
             publish: host_port.map(|host_port| Publish::new(host_port, PORT)).into_iter().collect(),
-            domains: domains.clone(),
+            domains: domains.iter().map(|domain| with_app_port(domain)).collect(),
             networks: networks.clone(),
             labels: [(LABEL.to_owned(), name.to_owned())].into(),
             volumes: db.then(|| database::mount(name)).into_iter().collect(),
