@@ -122,7 +122,7 @@ impl Redaction {
             }
             ("last_lines", Value::Array(lines)) if self.hides_contents => lines.clear(),
             ("notes", Value::Array(notes)) => notes.iter_mut().for_each(|note| self.field("message", note)),
-            ("compose", value) if self.hides_contents => *value = HIDDEN.into(),
+            ("cloud_init" | "compose", value) if self.hides_contents => *value = HIDDEN.into(),
             // Users choose the keys of these.
             ("compose" | "env" | "files" | "labels" | "secrets" | "sysctls", Value::Object(_)) => {}
             (key, Value::String(text)) if TEXTS.contains(&key) => *text = self.text(text),
@@ -272,11 +272,13 @@ mod tests {
     fn an_auditor_sees_nodes_and_no_contents() {
         let mut answer = json!({
             "node": "n1", "spec": { "env": { "KEY": "hunter2" }, "files": { "/a": "hunter2" } },
+            "history": [{ "machine": { "cloud_init": "password: hunter2" } }],
             "runs": [{ "last_lines": ["hunter2"], "failure": "it ended with 1; its last output: hunter2" }],
         });
         Redaction { hides_contents: true, ..Redaction::default() }.value(&mut answer);
         let shown = json!({
             "node": "n1", "spec": { "env": { "KEY": "-" }, "files": { "/a": "-" } },
+            "history": [{ "machine": { "cloud_init": "-" } }],
             "runs": [{ "last_lines": [], "failure": "it ended with 1" }],
         });
         assert_eq!(answer, shown);

@@ -164,8 +164,12 @@ impl NodeBackend {
     async fn is_cut_off(&self, age: Duration) -> bool {
         let ledger = &self.cluster.ledger;
         let _ = tokio::time::timeout(COPY_PATIENCE, ledger.refresh(age)).await;
-        let state_age = ledger.state_age().unwrap_or_else(|| self.cluster.started.elapsed());
-        state_age > REPLICA_AGE_MAX || ledger.refresh(REPLICA_AGE_MAX).await.is_err()
+        !self.can_verify_tokens() && ledger.linearizable().await.is_err()
+    }
+
+    /// Whether this node has a complete replica that is recent enough to check tokens against.
+    pub(super) fn can_verify_tokens(&self) -> bool {
+        self.cluster.ledger.read(State::initialized) && Duration::from_millis(self.staleness_ms()) <= REPLICA_AGE_MAX
     }
 
     /// The caller who holds a token of the ledger.

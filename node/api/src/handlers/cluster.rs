@@ -147,8 +147,10 @@ fn operation_id(text: &str) -> Result<OperationId> {
 
 fn may_see(shared: &Shared, caller: &Caller, view: &OperationView) -> Result<()> {
     let is_own = |tenant| rights::tenant(&*shared.backend, caller, tenant).is_ok();
+    // Image pulls are the only operations that a token for single services can start.
+    let is_in_scope = caller.services.is_empty() || view.kind == "pull";
     match &caller.rights {
-        Rights::Tenant(_) if view.tenant.as_ref().is_some_and(is_own) => Ok(()),
+        Rights::Tenant(_) if is_in_scope && view.tenant.as_ref().is_some_and(is_own) => Ok(()),
         Rights::Tenant(_) => Err(Failure::not_found("operation", view.id)),
         _ => rights::cluster_read(caller),
     }

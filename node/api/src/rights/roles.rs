@@ -30,6 +30,9 @@ fn not_for(caller: &Caller, rule: Option<&Rule>) -> Failure {
         true => format!("{} has the role {}, which does not allow {what}", caller.subject, caller.role),
         false => format!("{} is for single services, and does not allow {what}", caller.subject),
     };
+    if !caller.services.is_empty() && rule.is_some_and(|rule| rule.roles.contains(&caller.role)) {
+        return Failure::denied(words).hint("use a token for the whole tenant");
+    }
     Failure::denied(words).hint(format!("it needs a token with the role {}", enough.join(" or ")))
 }
 

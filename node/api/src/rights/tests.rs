@@ -123,7 +123,9 @@ async fn a_token_for_one_service_reaches_nothing_else() {
         roles::operation(&limited, &method.parse().unwrap(), route)
     };
     assert!(operation("PATCH /v1/tenants/{tenant}/services/{name}").is_ok());
-    assert!(operation("GET /v1/tenants/{tenant}/secrets").is_err());
+    let denied = operation("GET /v1/tenants/{tenant}/secrets").unwrap_err();
+    assert_eq!(denied.refusal.hint.as_deref(), Some("use a token for the whole tenant"));
+    assert!(roles::can(&limited, "logs", "service").is_ok());
     let fields = |fields: &[&str]| {
         let fields: Vec<String> = fields.iter().map(|field| (*field).to_owned()).collect();
         super::service_fields(&limited, fields.iter())
