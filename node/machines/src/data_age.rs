@@ -1,0 +1,60 @@
+//! Reports the age of quarantined disks and retained volumes.
+//!
+//! Both record only the name of their tenant. A node that was down may quarantine them after that name was reused, so
+//! their age decides which tenant they belong to. Ages, unlike timestamps, do not depend on the host's clock offset.
+
+use fabric::ids::NodeId;
+use fabric::limits::CALL_TIMEOUT;
+use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::{records, wire};
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_member::asks;
+
+use crate::context::{Context, Starting, started};
+
+/// Requests [`DataAgesV1`] from a node.
+pub const DATA_AGES: Kind = 394;
+/// The feature level at which all nodes serve [`DATA_AGES`].
+pub const DATA_AGES_LEVEL: u32 = 5;
+
+/// The response to [`DATA_AGES`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
+pub struct DataAgesV1 {
+    /// The id of each disk or volume content, and the milliseconds since it was created on the node.
+    pub ages_ms: Vec<(String, u64)>,
+}
+
+records!(DataAgesV1 = (635, 1));
+
+/// Serves [`DATA_AGES`].
+pub fn register(router: &mut Router, starting: &Starting) {
+    let starting = starting.clone();
+    router.on(DATA_AGES, move |peer, _| serve(starting.clone(), peer));
+}
+
+async fn serve(starting: Starting, peer: Peer) -> Result<Vec<u8>, Refusal> {
+    asks::operator(peer)?;
+    let context = started(&starting)?;
+    Ok(wire::encode(&local(&context).await?))
+}
+
+async fn local(context: &Context) -> Result<DataAgesV1, Refusal> {
+    let disks = context.hosting.runtime.kept_disks().await?;
+    let volumes = context.hosting.volumes.kept().await?;
+    let disks = disks.into_iter().map(|disk| (disk.id, disk.created_host_ms));
+    let volumes = volumes.into_iter().map(|content| (content.aside.id.short(), content.created_host_ms));
+    let now_ms = context.cluster.now_ms();
+    let ages = disks.chain(volumes).map(|(id, created_ms)| (id, now_ms.saturating_sub(created_ms)));
+    Ok(DataAgesV1 { ages_ms: ages.collect() })
+}
+
+/// Fetches the ages from a node.
+///
+/// # Errors
+/// If the node does not respond, or cannot read its disk.
+pub async fn fetch(context: &Context, node: NodeId) -> Result<DataAgesV1, Refusal> {
+    if node == context.cluster.me {
+        return local(context).await;
+    }
+    asks::read(&context.cluster.call(node, DATA_AGES, Vec::new(), CALL_TIMEOUT).await?)
+}

@@ -1,0 +1,87 @@
+//! Detaches operations from deleted tenants, so that a new tenant with the same name cannot see them.
+
+use std::fmt;
+
+use fabric::model::Name;
+use raft_store::ledger::Ledger;
+
+use super::Operations;
+
+/// Looks up when tenants were created.
+pub(super) struct Tenants(Ledger);
+
+impl fmt::Debug for Tenants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Tenants")
+    }
+}
+
+impl Tenants {
+    fn created(&self, tenant: &Name) -> Option<u64> {
+        self.0.read(|state| state.tenants.get(tenant).map(|tenant| tenant.created_ms))
+    }
+}
+
+/// Distinguishes tenants with the same name by ledger stamps.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Incarnation {
+    CreatedAt(u64),
+    /// This node's replica did not have the tenant when the operation started.
+    ExistedAt(u64),
+}
+
+impl Incarnation {
+    /// `current` is the creation stamp of the tenant that has the name now.
+    fn is_deleted(self, current: Option<u64>) -> bool {
+        match self {
+            Incarnation::CreatedAt(stamp) => current != Some(stamp),
+            Incarnation::ExistedAt(stamp) => current > Some(stamp),
+        }
+    }
+}
+
+impl Operations {
+    /// Binds later operations to the tenants of this ledger.
+    pub fn track_tenants(&self, ledger: Ledger) {
+        self.tenants.get_or_init(|| Tenants(ledger));
+    }
+
+    pub(super) fn incarnation(&self, tenant: Option<&Name>) -> Option<Incarnation> {
+        let tenants = self.tenants.get()?;
+        let created = tenants.created(tenant?);
+        Some(created.map_or_else(|| Incarnation::ExistedAt(tenants.0.stamp_ms()), Incarnation::CreatedAt))
+    }
+
+    /// Turns the operations of deleted tenants into cluster operations, which tenants cannot read or repeat.
+    pub(super) fn detach_deleted_tenants(&self) {
+        let Some(tenants) = self.tenants.get() else { return };
+        // The ledger is never read under the registry's lock, since callers take the two in the other order.
+        let mut bound: Vec<_> = self
+            .entries()
+            .values()
+            .filter_map(|entry| Some((entry.view.id, entry.view.tenant.clone()?, entry.incarnation?)))
+            .collect();
+        bound.retain(|(_, tenant, incarnation)| incarnation.is_deleted(tenants.created(tenant)));
+        let mut entries = self.entries();
+        for (id, ..) in bound {
+            if let Some(entry) = entries.get_mut(&id)
+                && let Some(tenant) = entry.view.tenant.take()
+            {
+                entry.view.subject = format!("{tenant}/{}", entry.view.subject);
+                entry.request = None;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lagging_replica_is_not_mistaken_for_a_deletion() {
+        let deleted = |incarnation: Incarnation| [None, Some(5), Some(9)].map(|now| incarnation.is_deleted(now));
+        assert_eq!(deleted(Incarnation::CreatedAt(5)), [true, false, true]);
+        assert_eq!(deleted(Incarnation::ExistedAt(7)), [false, false, true]);
+    }
+}
