@@ -6,11 +6,11 @@ use std::time::Duration;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{IdentityError, NodeKey, Trust, certificate};
-use crate::ids::NodeId;
+use crate::ids::{Digest, NodeId};
 use crate::model::Role;
 use crate::records;
 use crate::seams::Disk;
-use crate::wire;
+use crate::wire::{self, WireError};
 
 /// The certificate's file in the data directory.
 pub const FILE: &str = "node.crt";
@@ -20,7 +20,16 @@ struct CertificateV1 {
     certificate: Vec<u8>,
     ca: Vec<u8>,
 }
-records!(CertificateV1 = (32, 1));
+
+/// The format of the file once the cluster has rotated its CA.
+#[derive(Archive, Serialize, Deserialize)]
+struct RotatedCertificatesV1 {
+    current: CertificateV1,
+    next: Option<CertificateV1>,
+    ca_revision: u64,
+    original_cas: Vec<Digest>,
+}
+records!(CertificateV1 = (32, 1), RotatedCertificatesV1 = (638, 1));
 
 /// A node's key with its certificate.
 #[derive(Clone, Debug)]
@@ -32,6 +41,13 @@ pub struct Credentials {
     /// Certificate of the CA that issued it, DER. Peers get it, too, so that a joining node can compare its
     /// fingerprint.
     pub ca: Vec<u8>,
+    /// During a CA rotation, the certificate of the new CA for the same key.
+    pub next: Option<Box<Credentials>>,
+    /// Ledger index of the last CA change that this node has installed, or 0. If set, the node trusts exactly
+    /// [`Credentials::cas`], so one atomic write changes both its certificates and its trust.
+    pub ca_revision: u64,
+    /// The CAs that the node trusted before its first CA change. Its join token pins one of them.
+    pub original_cas: Vec<Digest>,
     role: Role,
     not_before: i64,
     not_after: i64,
@@ -49,7 +65,17 @@ impl Credentials {
         }
         let parsed = certificate::parse(&cert_der)?;
         let (not_before, not_after) = (parsed.not_before, parsed.not_after);
-        Ok(Credentials { key, cert_der, ca, role: peer.role, not_before, not_after })
+        Ok(Credentials {
+            key,
+            cert_der,
+            ca,
+            next: None,
+            ca_revision: 0,
+            original_cas: Vec::new(),
+            role: peer.role,
+            not_before,
+            not_after,
+        })
     }
 
     /// The certificate in `node.crt` with the node's key; none when there is none yet.
@@ -59,9 +85,25 @@ impl Credentials {
     pub fn load(disk: &dyn Disk, key: NodeKey) -> Result<Option<Self>, IdentityError> {
         let content = disk.read(FILE).map_err(|source| IdentityError::Disk { file: FILE, source })?;
         let Some(content) = content else { return Ok(None) };
-        let record: CertificateV1 =
-            wire::decode(&content).map_err(|source| IdentityError::Damaged { file: FILE, source })?;
-        Self::new(key, record.certificate, record.ca).map(Some)
+        let damaged = |source| IdentityError::Damaged { file: FILE, source };
+        let verify = |stored: CertificateV1| Self::new(key.clone(), stored.certificate, stored.ca);
+        let RotatedCertificatesV1 { current, next, ca_revision, original_cas } =
+            match wire::decode::<RotatedCertificatesV1>(&content) {
+                Err(WireError::Type { .. }) => return verify(wire::decode(&content).map_err(damaged)?).map(Some),
+                rotated => rotated.map_err(damaged)?,
+            };
+        let next = next.map(verify).transpose()?.map(Box::new);
+        Ok(Some(Credentials { next, ca_revision, original_cas, ..verify(current)? }))
+    }
+
+    /// These credentials, followed by those of the new CA during a rotation.
+    pub fn all(&self) -> impl Iterator<Item = &Credentials> {
+        std::iter::once(self).chain(self.next.as_deref())
+    }
+
+    /// The certificates (DER) of the issuing CAs, oldest first.
+    pub fn cas(&self) -> Vec<Vec<u8>> {
+        self.all().map(|credentials| credentials.ca.clone()).collect()
     }
 
     /// Writes `node.crt`; the key has its own file.
@@ -69,7 +111,13 @@ impl Credentials {
     /// # Errors
     /// When the disk fails.
     pub fn save(&self, disk: &dyn Disk) -> Result<(), IdentityError> {
-        let content = wire::encode(&CertificateV1 { certificate: self.cert_der.clone(), ca: self.ca.clone() });
+        let stored = |it: &Credentials| CertificateV1 { certificate: it.cert_der.clone(), ca: it.ca.clone() };
+        let (current, next) = (stored(self), self.next.as_deref().map(stored));
+        let original_cas = self.original_cas.clone();
+        let content = match self.ca_revision {
+            0 => wire::encode(&current),
+            ca_revision => wire::encode(&RotatedCertificatesV1 { current, next, ca_revision, original_cas }),
+        };
         disk.write(FILE, &content).map_err(|source| IdentityError::Disk { file: FILE, source })
     }
 

@@ -33,7 +33,7 @@ pub enum IdentityError {
     #[error("not a node certificate: {0}")]
     Malformed(&'static str),
     /// No trusted CA has signed it.
-    #[error("certificate not trusted: it was issued by another cluster")]
+    #[error("certificate not trusted: it was issued by another cluster, or the CA was rotated")]
     Untrusted,
     /// It names another node than the expected one, or than the one that its own key gives.
     #[error("certificate of node {found:?}, expected node {want:?}")]
@@ -53,7 +53,9 @@ pub enum IdentityError {
     #[error("certificate expired {} ago: it must be renewed (or this node's clock is ahead)", words(.0))]
     Expired(Duration),
     /// The token was made by another cluster than that of the answering node.
-    #[error("this token is of another cluster: it names CA {want:?}, the peer shows CA {found:?}")]
+    #[error(
+        "this token is of another cluster: it names CA {want:?}, the peer shows CA {found:?} (after a CA rotation, create a new token)"
+    )]
     ForeignToken {
         /// Fingerprint in the token.
         want: Digest,

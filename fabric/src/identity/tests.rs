@@ -140,3 +140,20 @@ proptest::proptest! {
         let _ = Trust::from_pem(&text);
     }
 }
+
+#[test]
+fn clients_follow_a_rotation_only_forwards() {
+    let cas = [ca(), ca(), ca()];
+    let ders = |indexes: &[usize]| indexes.iter().map(|at| cas[*at].cert_der().to_vec()).collect::<Vec<_>>();
+    let updated = |known: &[usize], presented: &[usize]| {
+        let chain: Vec<_> = ders(presented).into_iter().flat_map(|ca| [vec![0u8].into(), ca.into()]).collect();
+        let trust = Trust::new(ders(known)).unwrap().updated_by(&chain)?;
+        Some(trust.cas().map(<[u8]>::to_vec).collect::<Vec<_>>())
+    };
+    assert_eq!(updated(&[0], &[0, 1]), Some(ders(&[0, 1])));
+    assert_eq!(updated(&[0, 1], &[1]), Some(ders(&[1])));
+    assert_eq!(updated(&[0, 1], &[1, 2]), Some(ders(&[1, 2])));
+    assert_eq!(updated(&[0, 1], &[0]), None);
+    assert_eq!(updated(&[1], &[0, 1]), None);
+    assert_eq!(updated(&[0], &[2]), None);
+}

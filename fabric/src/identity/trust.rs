@@ -5,6 +5,7 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use rkyv::{Archive, Deserialize, Serialize};
+use rustls::pki_types::CertificateDer;
 
 use super::ca::tombstone_message;
 use super::{IdentityError, certificate, verify_signature};
@@ -80,9 +81,41 @@ impl Trust {
         Ok(())
     }
 
-    /// No longer trusts the CA with this fingerprint.
-    pub fn drop_ca(&mut self, fingerprint: Digest) {
-        self.cas.retain(|ca| ca.fingerprint != fingerprint);
+    /// Trusts exactly these CAs (DER). Tombstones of other CAs are dropped: a tombstone is always signed by the newest CA,
+    /// so its node has no certificate of a later one.
+    ///
+    /// # Errors
+    /// As for [`Trust::new`]; nothing changes then.
+    pub fn set_cas(&mut self, cas: Vec<Vec<u8>>) -> Result<(), IdentityError> {
+        let trusted = Trust::new(cas)?;
+        self.tombstones.retain(|_, tombstone| trusted.has_ca(tombstone.ca));
+        self.cas = trusted.cas;
+        Ok(())
+    }
+
+    /// Whether the CA with this fingerprint is trusted.
+    pub fn has_ca(&self, fingerprint: Digest) -> bool {
+        self.cas.iter().any(|ca| ca.fingerprint == fingerprint)
+    }
+
+    /// Selects the certificate to verify from a TLS chain. During a CA rotation, nodes present `leaf`, its CA, a second
+    /// certificate and the new CA. The handshake proves only the key of `leaf`, so the second one must have the same key.
+    pub(crate) fn select<'a>(&self, leaf: &'a [u8], rest: &'a [CertificateDer<'_>]) -> &'a [u8] {
+        let key = |der: &[u8]| certificate::parse(der).ok().map(|parsed| parsed.public_key);
+        match rest {
+            [old_ca, second, _] if !self.has_ca(Digest::of(old_ca)) && key(second) == key(leaf) => second,
+            _ => leaf,
+        }
+    }
+
+    /// The CAs that a client should trust after it has authenticated a voter with this chain; `None` if they are unchanged.
+    /// A voter that lags behind can neither remove the new CA nor bring back a retired one.
+    pub fn updated_by(&self, chain: &[CertificateDer<'_>]) -> Option<Trust> {
+        let presented = || chain.iter().skip(1).step_by(2);
+        let common = presented().find(|ca| self.has_ca(Digest::of(ca)))?;
+        let known = self.cas().skip_while(|ca| *ca != common.as_ref()).map(<[u8]>::to_vec);
+        let newer = presented().skip_while(|ca| *ca != common).map(|ca| ca.to_vec());
+        Trust::new(known.chain(newer).collect::<Vec<_>>()).ok().filter(|updated| updated.cas().ne(self.cas()))
     }
 
     /// Trusts the CAs of a PEM file, as [`Trust::to_pem`] writes it.

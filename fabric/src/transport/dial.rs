@@ -18,7 +18,7 @@ use super::pool::{Pool, Way};
 use super::protocols::{Alpn, Class};
 use super::shared::Shared;
 use super::{nat, serving};
-use crate::identity::server_name;
+use crate::identity::{Trust, server_name};
 use crate::ids::NodeId;
 use crate::limits::{HANDSHAKE_TIMEOUT, RELAY_AFTER, RELAY_HIDDEN_AFTER};
 use crate::rpc::{Peer, Refusal};
@@ -170,21 +170,23 @@ pub(super) async fn handshake(
 
 /// The peer at the other end, if its certificate is valid now.
 pub(super) fn identify(shared: &Shared, connection: &Connection) -> Result<(Peer, Vec<u8>), String> {
-    let certificate = shown_by(connection).ok_or("it showed no certificate")?;
     let now = shared.seams.clock.wall();
     let trust = shared.trust.read().unwrap_or_else(PoisonError::into_inner);
+    let certificate = shown_by(connection, &trust).ok_or("it showed no certificate")?;
     let peer = trust.verify(&certificate, now).map_err(|error| error.to_string())?;
     Ok((peer, certificate))
 }
 
 /// The member at the other end. Its certificate may have expired.
 pub(super) fn member(shared: &Shared, connection: &Connection) -> Result<Peer, Refusal> {
-    let shown = shown_by(connection).ok_or_else(|| Refusal::new("no-certificate", "no certificate was shown"))?;
-    let judged = shared.trust.read().unwrap_or_else(PoisonError::into_inner).verify_any_age(&shown);
+    let trust = shared.trust.read().unwrap_or_else(PoisonError::into_inner);
+    let shown =
+        shown_by(connection, &trust).ok_or_else(|| Refusal::new("no-certificate", "no certificate was shown"))?;
+    let judged = trust.verify_any_age(&shown);
     judged.map_err(|error| Refusal::new("not-trusted", error.to_string()))
 }
 
-pub(super) fn shown_by(connection: &Connection) -> Option<Vec<u8>> {
+pub(super) fn shown_by(connection: &Connection, trust: &Trust) -> Option<Vec<u8>> {
     let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
-    chain.first().map(|certificate| certificate.to_vec())
+    chain.split_first().map(|(leaf, rest)| trust.select(leaf, rest).to_vec())
 }

@@ -168,7 +168,7 @@ pub async fn who(seams: &Seams, peer: SocketAddr, trust: &Trust, key: &NodeKey) 
     let mut met = Err(JoinError::NotSmartnode { peer });
     for ca in trust.cas().map(Digest::of) {
         met = dial(&endpoint, seams, peer, ca).await.and_then(|connection| {
-            let shown = shown_by(&connection).ok_or(IdentityError::Untrusted);
+            let shown = shown_by(&connection, trust).ok_or(IdentityError::Untrusted);
             let known = shown.and_then(|certificate| trust.verify(&certificate, seams.clock.wall()));
             known.map(|peer| peer.id).map_err(|source| JoinError::Untrusted { peer, source })
         });

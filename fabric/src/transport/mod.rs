@@ -379,6 +379,20 @@ impl Transport {
         }
     }
 
+    /// Closes connections that a retired CA had authenticated. Those of `members` stay open, since their handshakes proved
+    /// keys that the ledger has admitted.
+    pub fn close_untrusted(&self, members: &[Peer]) {
+        let links = self.shared.pool().links();
+        for link in links.iter().filter(|link| !members.contains(&link.peer)) {
+            let verified =
+                self.shared.trust.read().unwrap_or_else(PoisonError::into_inner).verify_any_age(&link.certificate);
+            if matches!(verified, Err(IdentityError::Untrusted)) {
+                link.close(CLOSE_REFUSED, "the certificate's CA was retired");
+                self.shared.pool().remove(link);
+            }
+        }
+    }
+
     /// The open connections, in order of peer and class.
     pub fn peers(&self) -> Vec<PeerConnection> {
         let describe = |link: Arc<Link>| PeerConnection {

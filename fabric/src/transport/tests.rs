@@ -373,6 +373,21 @@ async fn a_removed_peer_is_cut_and_cannot_come_back() {
 }
 
 #[tokio::test]
+async fn only_connections_of_members_outlast_their_ca() {
+    let cluster = Cluster::new();
+    let ((a, member), stranger) = (cluster.pair(), cluster.node());
+    stranger.knows(&a);
+    member.knows(&a);
+    member.echo(&a, b"x").await.unwrap();
+    stranger.echo(&a, b"x").await.unwrap();
+    a.trust.write().unwrap().set_cas(vec![Cluster::new().ca.cert_der().to_vec()]).unwrap();
+    a.transport.close_untrusted(&[Peer { id: member.id(), role: Role::Voter }]);
+    eventually("the stranger is disconnected", || stranger.links_to(&a) == 0).await;
+    stranger.echo(&a, b"x").await.unwrap_err();
+    member.echo(&a, b"x").await.unwrap();
+}
+
+#[tokio::test]
 async fn an_expired_certificate_opens_renewal_only() {
     let cluster = Cluster::new();
     let a = cluster.node();

@@ -59,8 +59,8 @@ impl Shown {
     fn certified(credentials: &Credentials) -> Arc<CertifiedKey> {
         let key = PrivatePkcs8KeyDer::from(credentials.key.pkcs8());
         let key = rustls::crypto::ring::sign::any_eddsa_type(&key).expect("a node key is PKCS#8 Ed25519");
-        let chain = [&credentials.cert_der, &credentials.ca];
-        Arc::new(CertifiedKey::new(chain.map(|der| CertificateDer::from(der.clone())).to_vec(), key))
+        let chain = credentials.all().flat_map(|it| [&it.cert_der, &it.ca]);
+        Arc::new(CertifiedKey::new(chain.map(|der| CertificateDer::from(der.clone())).collect(), key))
     }
 
     pub(super) fn current(&self) -> Arc<CertifiedKey> {
@@ -141,13 +141,14 @@ impl ServerCertVerifier for PeerVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
+        chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let now = Duration::from_secs(now.as_secs());
         let trust = self.trust();
+        let certificate = trust.select(certificate, chain);
         let judged = if self.any_age { trust.verify_any_age(certificate) } else { trust.verify(certificate, now) };
         let peer = judged.map_err(refused)?;
         let want =
@@ -171,10 +172,11 @@ impl ClientCertVerifier for PeerVerifier {
     fn verify_client_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
+        chain: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.trust().verify_any_age(certificate).map_err(refused)?;
+        let trust = self.trust();
+        trust.verify_any_age(trust.select(certificate, chain)).map_err(refused)?;
         Ok(ClientCertVerified::assertion())
     }
     signatures!();
@@ -195,12 +197,14 @@ impl JoinVerifier {
     }
 
     fn judge(&self, chain: &[CertificateDer<'_>], leaf: &[u8], now: Duration) -> Result<(), IdentityError> {
-        let [ca] = chain else { return Err(IdentityError::Malformed("the peer shows no CA")) };
-        let found = Digest::of(ca);
-        if found != self.ca {
-            return Err(IdentityError::ForeignToken { want: self.ca, found });
-        }
-        match Trust::new([ca.to_vec()])?.verify(leaf, now)?.role {
+        let ([newest] | [_, _, newest]) = chain else {
+            return Err(IdentityError::Malformed("the peer shows no CA"));
+        };
+        let Some(ca) = chain.iter().step_by(2).find(|ca| Digest::of(ca) == self.ca) else {
+            return Err(IdentityError::ForeignToken { want: self.ca, found: Digest::of(newest) });
+        };
+        let trust = Trust::new([ca.to_vec()])?;
+        match trust.verify(trust.select(leaf, chain), now)?.role {
             Role::Voter => Ok(()),
             // A worker could use the secret itself and join with the role that the token gives.
             Role::Worker | Role::Witness => Err(IdentityError::Worker),
@@ -244,11 +248,12 @@ impl ServerCertVerifier for AdminVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
+        chain: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        let certificate = self.trust.select(certificate, chain);
         let peer = self.trust.verify(certificate, Duration::from_secs(now.as_secs())).map_err(refused)?;
         if peer.role != Role::Voter {
             return Err(rustls::Error::General(
@@ -374,6 +379,21 @@ mod tests {
             }
         }
         Ok(())
+    }
+
+    #[test]
+    fn either_ca_authenticates_a_node_during_a_rotation() {
+        let [old, new, other] = [(); 3].map(|()| CaKey::generate(&KernelEntropy, KernelClock.wall()));
+        let mut both = node(&old, Role::Voter);
+        both.next = Some(Box::new(node(&new, Role::Voter)));
+        assert!(shake(&both, &new).is_err(), "the second certificate belongs to another key");
+        for role in [Role::Worker, Role::Voter] {
+            let second = new.issue(&both.key.public_key(), role, KernelClock.wall(), Duration::from_secs(3600));
+            both.next = Some(Box::new(Credentials::new(both.key.clone(), second, new.cert_der().to_vec()).unwrap()));
+            assert_eq!(shake(&both, &new).is_ok(), role == Role::Voter);
+        }
+        assert_eq!(shake(&both, &old), Ok(()));
+        assert!(shake(&both, &other).is_err());
     }
 
     #[test]
