@@ -8,9 +8,10 @@
 //! The list of members marks witnesses, because that list is in force before any entry is applied.
 
 use fabric::ids::NodeId;
+use fabric::model::Role;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
-use crate::codec::{EntryV1, LogIdV1, PayloadV1};
+use crate::codec::{AppendV1, EntryV1, LogIdV1, PayloadV1};
 use crate::state::State;
 use crate::types::{Member, Membership};
 
@@ -24,7 +25,7 @@ pub(crate) fn is_marked(members: &Membership, node: NodeId) -> bool {
     members.get_node(&Member(node)).is_some_and(|address| address == MARK)
 }
 
-/// The keys of commands, the oldest first. A node without a key of the CA has none.
+/// The keys of commands; the first one encrypts. A node without a key of the CA has none.
 pub(crate) struct Keys(Vec<[u8; 32]>);
 
 fn cipher(key: &[u8; 32]) -> LessSafeKey {
@@ -46,10 +47,23 @@ pub(crate) fn is_sealed(entry: &EntryV1) -> bool {
     matches!(&entry.payload, PayloadV1::Command(bytes) if bytes.starts_with(SEALED))
 }
 
+/// Removes the entries up to `applied` from an append. A witness may resend entries whose key was retired since. Raft still
+/// compares the last of them with the local log, as the append's predecessor.
+pub(crate) fn skip_applied(append: &mut AppendV1, applied: u64) {
+    let count = append.entries.iter().take_while(|entry| entry.id.index <= applied).count();
+    if let Some(last) = append.entries.drain(..count).next_back() {
+        append.previous = Some(last.id);
+    }
+}
+
 impl Keys {
     pub(crate) fn of(state: &State) -> Self {
         let mut cas: Vec<_> = state.cas.values().filter_map(|ca| Some((ca.revision, ca.key_pkcs8.as_ref()?))).collect();
         cas.sort();
+        // The new key is used as soon as every voter has it, so that the entries around the retirement do not need the old one.
+        if !state.nodes_pending_ca().any(|node| state.nodes[&node].role == Role::Voter) {
+            cas.reverse();
+        }
         Keys(cas.into_iter().map(|(_, key)| blake3::derive_key("smartnode witness log v1", key)).collect())
     }
 

@@ -13,6 +13,7 @@ use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::{records, wire};
 use raft_store::command::Resealed;
 use raft_store::state::State;
+use raft_store::state::encryption::{SECRETS_CONTEXT, secret_label};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_member::asks;
 use smartnode_member::cluster::Cluster;
@@ -29,8 +30,6 @@ const OPEN: Kind = 307;
 const SEAL: Kind = 308;
 /// Name of the file with the token of a machine's service.
 const TOKEN: &str = "smartnode-token";
-/// Context of the key derivation: part of the ledger's format.
-const CONTEXT: &str = "smartnode secrets of tenants v1";
 
 /// [`OPEN`]; answered with [`SecretFiles`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,15 +75,11 @@ pub fn register(router: &mut Router, starting: &Starting) {
 /// The keys with this number, one for each key of the CA: newest first, and none if this node has no key of the CA.
 fn keys_of(state: &State, number: u64) -> Vec<[u8; 32]> {
     match state.secret_keys.get(&number).and_then(|key| key.part) {
-        Some(part) => derived(state, CONTEXT, &part),
+        Some(part) => derived(state, SECRETS_CONTEXT, &part),
         // Before the first change of the key there are no random bytes.
-        None if number == 0 => derived(state, CONTEXT, &[]),
+        None if number == 0 => derived(state, SECRETS_CONTEXT, &[]),
         None => Vec::new(),
     }
-}
-
-fn about(tenant: &Name, name: &Name) -> String {
-    format!("{tenant}/{name}")
 }
 
 fn no_key() -> Refusal {
@@ -105,7 +100,7 @@ impl Closed {
         let secret = state.secret(tenant, &used.name)?;
         let number = used.version.unwrap_or_else(|| secret.version());
         let version = secret.versions.iter().find(|version| version.number == number)?;
-        let (about, keys) = (about(tenant, &used.name), keys_of(state, version.key));
+        let (about, keys) = (secret_label(tenant, &used.name), keys_of(state, version.key));
         Some(Closed { about, keys, sealed: version.sealed.clone() })
     }
 
@@ -126,7 +121,7 @@ struct MachineSecrets {
 
 /// Looks up the secrets of a machine. None if this node has no key of the CA.
 fn find(state: &State, machine: &MachineRecord) -> Option<MachineSecrets> {
-    if derived(state, CONTEXT, &[]).is_empty() {
+    if derived(state, SECRETS_CONTEXT, &[]).is_empty() {
         return None;
     }
     let secrets = machine.spec.options.secrets.iter().map(|(place, text)| {
@@ -202,7 +197,7 @@ fn seal_here(context: &Context, ask: &SealAskV1) -> Option<SealedV1> {
         (key, keys_of(state, key), number.zip(present))
     });
     let known = present.filter(|(_, closed)| closed.open().is_ok_and(|known| known == *value));
-    let sealed = seal::seal(keys.first()?, &about(tenant, name), value.clone(), &*context.seams.entropy);
+    let sealed = seal::seal(keys.first()?, &secret_label(tenant, name), value.clone(), &*context.seams.entropy);
     Some(SealedV1 { known_as: known.map(|(number, _)| number), key, sealed })
 }
 
@@ -230,7 +225,7 @@ async fn serve_seal(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec
 /// # Errors
 /// Where it has no key of the CA.
 pub fn check_key(cluster: &Cluster) -> Result<(), Refusal> {
-    let has_none = cluster.ledger.read(|state| derived(state, CONTEXT, &[]).is_empty());
+    let has_none = cluster.ledger.read(|state| derived(state, SECRETS_CONTEXT, &[]).is_empty());
     if has_none { Err(no_key()) } else { Ok(()) }
 }
 
@@ -280,7 +275,7 @@ mod tests {
     fn set(state: &mut State, number: u64, value: &str) {
         let (tenant, name): (Name, Name) = ("default".parse().unwrap(), "db".parse().unwrap());
         let key = state.secret_key();
-        let sealed = seal::seal(&keys_of(state, key)[0], &about(&tenant, &name), value.into(), &KernelEntropy);
+        let sealed = seal::seal(&keys_of(state, key)[0], &secret_label(&tenant, &name), value.into(), &KernelEntropy);
         let known = state.secret(&tenant, &name).map(|known| known.versions.clone());
         let mut versions = known.unwrap_or_default();
         versions.push(SecretVersion { number, key, sealed, made_ms: 0 });

@@ -3,7 +3,7 @@
 //! Specs name secrets, each with a version. So a machine that is made again finds the same values, a new value is a
 //! change like any other, and a service that returns to an earlier template also returns to its secrets. A value is
 //! kept for as long as any spec names its version. This module never sees a plain value: `smartnode_machines::secrets`
-//! has the key.
+//! has the key, and `encryption` re-encrypts values when the CA changes.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use crate::command::{Outcome, Resealed, SecretAsk, SecretKey, SecretKeyV1};
 
 /// Most secrets of one cluster, and bytes of all their values.
 pub(super) const SECRETS_MAX: usize = 10_000;
-const BYTES_MAX: usize = 64 << 20;
+pub(super) const BYTES_MAX: usize = 64 << 20;
 /// Most bytes that encryption adds to a value.
 const SEAL_BYTES_MAX: usize = 64;
 /// Most versions that are kept of one secret.

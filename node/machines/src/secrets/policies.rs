@@ -3,19 +3,17 @@
 use fabric::rpc::Refusal;
 use fabric::seams::Entropy;
 use raft_store::state::State;
+use raft_store::state::encryption::POLICIES_CONTEXT;
 use smartnode_storage::vault::seal;
 
 use super::keys::derived;
-
-/// Context of the key derivation: part of the ledger's format.
-const CONTEXT: &str = "smartnode secrets of policies v1";
 
 /// Encrypts a text for a purpose.
 ///
 /// # Errors
 /// When this node has no key of the CA.
 pub fn close(state: &State, about: &str, content: Vec<u8>, entropy: &dyn Entropy) -> Result<Vec<u8>, Refusal> {
-    let key = derived(state, CONTEXT, &[]).into_iter().next().ok_or_else(no_key)?;
+    let key = derived(state, POLICIES_CONTEXT, &[]).into_iter().next().ok_or_else(no_key)?;
     Ok(seal::seal(&key, about, content, entropy))
 }
 
@@ -24,7 +22,7 @@ pub fn close(state: &State, about: &str, content: Vec<u8>, entropy: &dyn Entropy
 /// # Errors
 /// When this node has no key of the CA.
 pub fn open(state: &State, about: &str, sealed: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
-    let keys = derived(state, CONTEXT, &[]);
+    let keys = derived(state, POLICIES_CONTEXT, &[]);
     keys.first().ok_or_else(no_key)?;
     Ok(keys.iter().find_map(|key| seal::open(key, about, sealed.to_vec())))
 }

@@ -1,0 +1,50 @@
+//! Commands that rotate the cluster CA.
+
+use fabric::human::count;
+use fabric::ids::{Digest, NodeId};
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::Ca;
+
+/// The feature level that introduces CA rotation.
+pub const CA_ROTATION_LEVEL: u32 = 5;
+
+/// A step of a CA rotation.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum CaCommandV1 {
+    /// Adds a second CA and re-encrypts stored values with its key. Does nothing if a rotation is in progress.
+    Rotate(Ca),
+    /// Records that nodes have saved the certificates of a CA change.
+    Confirm {
+        /// Ledger index of that change.
+        revision: u64,
+        /// The nodes.
+        nodes: Vec<NodeId>,
+    },
+    /// Removes the old CA.
+    Retire {
+        /// Its fingerprint, so that a delayed request cannot end a later rotation.
+        ca: Digest,
+        /// Proceed although some nodes have no certificate of the new CA.
+        force: bool,
+    },
+}
+/// Current version of the step.
+pub type CaCommand = CaCommandV1;
+
+impl CaCommandV1 {
+    pub(super) fn verb(&self) -> &'static str {
+        match self {
+            CaCommandV1::Rotate(_) => "rotate-ca",
+            CaCommandV1::Confirm { .. } => "install-ca",
+            CaCommandV1::Retire { .. } => "retire-ca",
+        }
+    }
+
+    pub(super) fn about(&self) -> String {
+        match self {
+            CaCommandV1::Confirm { nodes, .. } => count(nodes.len(), "node"),
+            CaCommandV1::Rotate(_) | CaCommandV1::Retire { .. } => "the cluster".to_owned(),
+        }
+    }
+}

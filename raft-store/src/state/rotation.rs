@@ -1,0 +1,125 @@
+//! CA rotation: the ledger holds both CAs until an operator retires the old one, and tracks which nodes are up to date.
+
+use fabric::human::count;
+use fabric::ids::{Digest, NodeId, TokenId};
+use fabric::model::NodeRecord;
+use fabric::rpc::Refusal;
+
+use super::{CaRecord, CaRotation, State, retain};
+use crate::codes;
+use crate::command::{Ca, CaCommand, Command, Outcome, SettingAsk};
+
+/// Most nodes that an error message names.
+const NAMED_NODES_MAX: usize = 5;
+
+impl From<CaCommand> for Command {
+    fn from(command: CaCommand) -> Self {
+        Command::Setting(Box::new(SettingAsk::Ca(Box::new(command))))
+    }
+}
+
+impl State {
+    /// The newest CA and its fingerprint.
+    pub fn current_ca(&self) -> Option<(&Digest, &CaRecord)> {
+        self.cas.iter().max_by_key(|(_, ca)| ca.revision)
+    }
+
+    /// The CA that is being replaced, if a rotation is in progress.
+    pub fn previous_ca(&self) -> Option<(&Digest, &CaRecord)> {
+        self.cas.iter().min_by_key(|(_, ca)| ca.revision).filter(|_| self.cas.len() > 1)
+    }
+
+    /// The nodes that have not confirmed the last CA change.
+    pub fn nodes_pending_ca(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let pending = self.settings.later.ca_rotation.iter().flat_map(|rotation| &rotation.pending);
+        pending.copied().filter(|node| self.nodes.contains_key(node))
+    }
+
+    /// When the cluster was created, Unix milliseconds.
+    pub(crate) fn founded_ms(&self) -> u64 {
+        match &self.settings.later.ca_rotation {
+            Some(rotation) => rotation.founded_ms,
+            None => self.cas.values().map(|ca| ca.added_ms).min().unwrap_or(0),
+        }
+    }
+
+    /// A joining node gets a single certificate, possibly from a voter that lags, so the leader must update it.
+    pub(crate) fn mark_pending_ca(&mut self, node: NodeId) {
+        if let Some(rotation) = &mut self.settings.later.ca_rotation {
+            rotation.pending.insert(node);
+        }
+    }
+
+    pub(super) fn join_node(&mut self, token: TokenId, secret: Digest, node: &NodeRecord) -> Result<Outcome, Refusal> {
+        self.admit_node(token, secret, node).inspect(|_| self.mark_pending_ca(node.id))
+    }
+
+    pub(super) fn change_ca(&mut self, command: &CaCommand) -> Result<Outcome, Refusal> {
+        match command {
+            CaCommand::Rotate(ca) => self.rotate_ca(ca)?,
+            CaCommand::Retire { ca, force } => self.retire_ca(*ca, *force)?,
+            CaCommand::Confirm { revision, nodes } => {
+                if let Some(rotation) = self.settings.later.ca_rotation.as_mut().filter(|it| it.revision == *revision) {
+                    rotation.pending.retain(|node| !nodes.contains(node) && self.nodes.contains_key(node));
+                }
+            }
+        }
+        Ok(Outcome::Done { revision: self.revision() })
+    }
+
+    fn rotate_ca(&mut self, ca: &Ca) -> Result<(), Refusal> {
+        if self.previous_ca().is_some() || self.cas.contains_key(&Digest::of(&ca.cert_der)) {
+            return Ok(());
+        }
+        let rotation = CaRotation { old_tokens: self.tokens.keys().copied().collect(), ..self.next_ca_change() };
+        self.add_ca(ca)?;
+        self.reencrypt();
+        self.settings.later.ca_rotation = Some(rotation);
+        Ok(())
+    }
+
+    fn retire_ca(&mut self, ca: Digest, force: bool) -> Result<(), Refusal> {
+        if self.previous_ca().is_none_or(|(previous, _)| *previous != ca) {
+            return Err(Refusal::new("conflict", format!("CA {} is not being replaced", ca.short()))
+                .hint("smartnode ca status shows the rotation; smartnode ca rotate starts one"));
+        }
+        let pending = self.nodes_pending_ca().count();
+        if pending > 0 && !force {
+            let names: Vec<_> = self.nodes_pending_ca().take(NAMED_NODES_MAX).map(|node| self.name_of(node)).collect();
+            let message = format!("the new CA is not installed on {}: {}", count(pending, "node"), names.join(", "));
+            return Err(Refusal::new(codes::IN_USE, message)
+                .hint("start or remove them first; with --force they are disconnected until they join again"));
+        }
+        // Nodes that had not seen the new CA yet may have written values with the old key.
+        self.reencrypt();
+        let change = self.next_ca_change();
+        if let Some(rotation) = self.settings.later.ca_rotation.replace(change) {
+            retain(&mut self.tokens, |id, _| !rotation.old_tokens.contains(id));
+        }
+        self.cas.remove(&ca);
+        Ok(())
+    }
+
+    fn next_ca_change(&self) -> CaRotation {
+        CaRotation {
+            revision: self.revision(),
+            pending: self.nodes.keys().copied().collect(),
+            old_tokens: Vec::new(),
+            founded_ms: self.founded_ms(),
+        }
+    }
+
+    /// Rejects a command that a lagging node prepared with an outdated CA key. Its value could never be decrypted, and its
+    /// tombstone would end with the old CA while the removed node holds a certificate of the new one.
+    pub(super) fn check_ca_key(&self, command: &Command) -> Result<(), Refusal> {
+        let is_current = match command {
+            _ if self.settings.later.ca_rotation.is_none() => true,
+            Command::RemoveNode { tombstone, .. } => self.current_ca().is_some_and(|(ca, _)| *ca == tombstone.ca),
+            command => self.can_decrypt(command),
+        };
+        match is_current {
+            true => Ok(()),
+            false => Err(Refusal::new("other-key", "the cluster CA was rotated during this request").hint("try again")),
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! CA rotation.
+
+use super::*;
+use crate::snapshot::{CaKeys, from_records, to_records};
+use crate::state::encryption::{BACKUPS_CONTEXT, POLICIES_CONTEXT, Scope};
+
+fn world() -> World {
+    let mut world = World::new();
+    world.ok(Command::SetFeatureLevel { level: CA_ROTATION_LEVEL });
+    world
+}
+
+fn current(world: &World) -> CaRecord {
+    world.state.current_ca().unwrap().1.clone()
+}
+
+fn retire(old: &CaRecord, force: bool) -> Command {
+    CaCommand::Retire { ca: Digest::of(&old.cert_der), force }.into()
+}
+
+fn confirm(revision: u64, nodes: &[u8]) -> Command {
+    CaCommand::Confirm { revision, nodes: nodes.iter().copied().map(node_id).collect() }.into()
+}
+
+#[test]
+fn the_old_ca_is_retired_only_after_every_node_has_the_new_one() {
+    assert_eq!(World::new().no(CaCommand::Rotate(ca(7)).into()), codes::FEATURE_LEVEL);
+    let mut world = world();
+    let (old, founded_ms) = (current(&world), world.state.founded_ms());
+    assert_eq!(world.no(retire(&old, true)), "conflict");
+    assert_eq!(world.no_from(4, CaCommand::Rotate(ca(7)).into()), codes::DENIED);
+    world.at_ms += 1_000;
+    world.ok(CaCommand::Rotate(ca(7)).into());
+    world.ok(CaCommand::Rotate(ca(8)).into());
+    let new = current(&world);
+    assert_eq!((world.state.cas.len(), &new.cert_der), (2, &ca(7).cert_der));
+    world.ok(confirm(new.revision, &[1, 2, 3]));
+    world.ok(admit(1, 5));
+    assert_eq!(from_records(to_records(&world.state, CaKeys::With)).as_ref(), Ok(&world.state));
+
+    assert_eq!(world.no(remove(4, true)), "other-key");
+    let tombstone = Tombstone { ca: Digest::of(&new.cert_der), ..tombstone(4) };
+    world.ok(Command::RemoveNode { node: node_id(4), tombstone, force: true, expected_revision: None });
+    assert_eq!(world.no(retire(&old, false)), codes::IN_USE);
+    world.ok(confirm(new.revision, &[5]));
+    assert_eq!(world.no(retire(&new, false)), "conflict");
+    world.ok(retire(&old, false));
+    assert_eq!((world.state.cas.len(), world.state.founded_ms()), (1, founded_ms));
+    assert_eq!(world.no(admit(1, 6)), codes::TOKEN_WRONG);
+    world.ok(confirm(new.revision, &[1]));
+    assert_eq!(world.state.nodes_pending_ca().count(), 4, "a late confirmation does not count for the retirement");
+}
+
+const VOLUME: VolumeId = VolumeId([6; 16]);
+
+fn scopes(state: &State) -> [Scope; 5] {
+    [
+        state.secret_scope(&name("default"), &name("db"), 1),
+        Scope::new(POLICIES_CONTEXT, "sink /chat".into()),
+        Scope::new(POLICIES_CONTEXT, "provider".into()),
+        Scope::new(BACKUPS_CONTEXT, VOLUME.to_string()),
+        Scope::new(BACKUPS_CONTEXT, state.settings.cluster_id.to_string()),
+    ]
+}
+
+/// A write of each kind of encrypted value, in the order of [`scopes`].
+fn writes(state: &State, ca: &CaRecord) -> [Command; 5] {
+    let [secret, address, client_secret, volume, cluster] = scopes(state).map(|it| it.encrypt(ca, vec![42]).unwrap());
+    let plan = |sealed| Some(Box::new(BackupPlan { sealed, ..backup_plan("s3://b") }));
+    let (tenant, expected_revision) = (|| name("default"), None);
+    let mut sink = put_sink(None, Topic::Alarms);
+    if let Command::Policy(request) = &mut sink
+        && let PolicyAsk::Put { policy: Policy::Sink(sink), .. } = &mut **request
+    {
+        sink.sealed = address;
+    }
+    let (issuer, client_id, scopes, groups_claim, grants) = Default::default();
+    let provider =
+        Policy::Provider(Provider { issuer, client_id, sealed: client_secret, scopes, groups_claim, grants });
+    let secret = SecretAsk::Set { tenant: tenant(), name: name("db"), key: 1, sealed: secret, expected_revision };
+    let volume =
+        VolumeCommand::Schedule { tenant: tenant(), name: name("data"), plan: plan(volume), expected_revision };
+    [
+        Command::Secret(Box::new(secret)),
+        sink,
+        policy(PolicyAsk::Put { key: PolicyKey::new(PolicyKind::Provider, None, ""), policy: provider }),
+        Command::Volume(Box::new(volume)),
+        setting(SettingAsk::BackUp { plan: plan(cluster) }),
+    ]
+}
+
+fn readable(state: &State, ca: &CaRecord) -> usize {
+    let stored = [
+        &state.secret(&name("default"), &name("db")).unwrap().versions[0].sealed,
+        &state.policies_of(PolicyKind::Sink).next().unwrap().sink().unwrap().sealed,
+        &state.provider().unwrap().sealed,
+        &state.volumes[&VOLUME].backup.as_ref().unwrap().sealed,
+        &state.settings.later.backup.as_ref().unwrap().sealed,
+    ];
+    scopes(state).iter().zip(stored).filter(|(scope, sealed)| scope.decrypt(ca, sealed) == Some(vec![42])).count()
+}
+
+#[test]
+fn every_encrypted_value_moves_to_the_new_key() {
+    let mut world = world();
+    world.ok(Command::Secret(Box::new(SecretAsk::Rotate(secret_key(1)))));
+    world.ok(Command::Volume(Box::new(VolumeCommand::Create {
+        id: VOLUME,
+        tenant: name("default"),
+        name: name("data"),
+        size_bytes: 1 << 30,
+        copies: 1,
+        every_ms: 10_000,
+        of: None,
+        snapshot: false,
+    })));
+    for number in [7, 8] {
+        let old = current(&world);
+        for step in [CaCommand::Rotate(ca(number)).into(), retire(&old, true)] {
+            for write in writes(&world.state, &old) {
+                world.ok(write);
+            }
+            world.ok(step);
+            assert_eq!((readable(&world.state, &old), readable(&world.state, &current(&world))), (0, 5));
+        }
+        for write in writes(&world.state, &old) {
+            assert_eq!(world.no(write), "other-key");
+        }
+    }
+}
