@@ -9,7 +9,7 @@ use std::fs::OpenOptions;
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::human;
@@ -109,8 +109,7 @@ async fn run_node(options: NodeOptions, start: Start) -> Result<(), CliError> {
     };
     let node = Node::start(seams, parts, config).await;
     let node = node.map_err(|error| not_started(&error, &options.data_dir))?;
-    let pem = node.context().cluster.trust.read().unwrap_or_else(PoisonError::into_inner).to_pem();
-    if let Err(error) = node.context().seams.disk.write(CA_FILE, pem.as_bytes()) {
+    if let Err(error) = node.identity.export_cas() {
         tracing::warn!(%error, "the file {CA_FILE} for clients on other hosts could not be written");
     }
     let port = admin::port(&options, &node.context().cluster.transport, given);
@@ -633,9 +632,10 @@ fn not_founded(error: &FoundingError, data_dir: &Path) -> CliError {
         FoundingError::Join(_) => {
             CliError::of(Exit::Unreachable, error).hint("is the peer up, its address right, and its UDP port open?")
         }
-        FoundingError::OtherCluster { .. } => {
-            CliError::of(Exit::Conflict, error).hint("give this node another --data-dir, or leave that cluster first")
-        }
+        FoundingError::OtherCluster { .. } => CliError::of(Exit::Conflict, error).hint(
+            "give this node another --data-dir, or leave that cluster first; if it missed a CA rotation, \
+                 delete node.crt in its data directory and join with a new token",
+        ),
         FoundingError::Dir(DirError::Damaged { .. }) | FoundingError::NoKey => {
             CliError::of(Exit::Failed, error).hint(rejoin(data_dir))
         }

@@ -38,8 +38,9 @@ use smartnode_machines::{bounds, cleanup, copies, crashes, guard, logs, moving, 
 use smartnode_member::address::{self, Advertised};
 use smartnode_member::cluster::Cluster;
 use smartnode_member::host::Host;
+use smartnode_member::identity::Identity;
 use smartnode_member::start::{NodeConfig, StartError, known_peers, trusted};
-use smartnode_member::{anchors, clones, peers, renewal, trust};
+use smartnode_member::{anchors, clones, peers, renewal, rotation, trust};
 use smartnode_outward::Post;
 use smartnode_runtime::Runtime;
 use smartnode_settings::dir::{self, ClusterFile, DirError};
@@ -87,6 +88,7 @@ pub struct Node {
     context: Arc<Context>,
     traffic: Arc<traffic::Context>,
     backend: NodeBackend,
+    identity: Arc<Identity>,
     tasks: JoinSet<()>,
     /// The guard of exclusive machines. It ends last, since leases may end while the other tasks stop.
     guard: JoinSet<()>,
@@ -213,6 +215,7 @@ fn report(tasks: &mut Tasks, context: &Arc<Context>, backend: &NodeBackend) {
     tasks.spawn(sending::watch_leader(backend.clone()));
     if let Some(data) = context.seams.disk.path() {
         let _ = context.hosting.logs.store.set(Arc::new(LogStore::new(data)));
+        tasks.spawn(smartnode_backend::denials::persist(backend.clone()));
         tasks.spawn(logs::ship::run(context.clone()));
         tasks.spawn(logs::keep::prune(context.clone()));
     }
@@ -291,6 +294,7 @@ impl Node {
             seams,
             left: OnceLock::new(),
         });
+        context.operations.track_tenants(context.cluster.ledger.clone());
         resume(&context)?;
         let (ports, ports_kept, follows) = (parts.ports, config.ports_kept, standing.follows);
         let begun = TaskInputs { file, declared, credentials, post: parts.post, ports, ports_kept, follows };
@@ -302,6 +306,8 @@ impl Node {
         let Context { cluster, hosting, lease, seams, .. } = &*context;
         let (changes, mut tasks) = (watch::Sender::new(0), Tasks::default());
         let backend = NodeBackend::new(context.clone(), traffic.clone(), changes.subscribe(), begun.post);
+        let identity = Identity::new(cluster.clone(), seams.disk.clone(), begun.credentials);
+        let _ = starts.identity.set(identity.clone());
         starts.set(&context, &traffic, &backend);
         tasks.spawn(reconcile::driver::run(context.clone()));
         tasks.spawn(wiring::overlay(&traffic));
@@ -319,7 +325,7 @@ impl Node {
         tasks.spawn(news::run(context.clone()));
         tasks.spawn(pool::run(cluster.clone(), hosting.clone()));
         tasks.spawn(bounds::run(cluster.clone(), hosting.clone()));
-        tasks.spawn(trust::follow_trust(cluster.clone(), seams.disk.clone()));
+        tasks.spawn(trust::follow_trust(identity.clone()));
         tasks.spawn(copies::keep(cluster.clone(), hosting.clone()));
         tasks.spawn(moving::driver::clear_reservations(context.clone()));
         tasks.spawn(cleanup::driver::run(context.clone()));
@@ -332,7 +338,8 @@ impl Node {
         tasks.spawn(chunks::sweep(backend.clone()));
         tasks.spawn(smartnode_backend::audit::keep(backend.clone()));
         tasks.spawn(smartnode_backend::domains::watch(backend.clone()));
-        tasks.spawn(renewal::renew_certificate(cluster.clone(), seams.disk.clone(), begun.credentials));
+        tasks.spawn(renewal::renew_certificate(identity.clone()));
+        tasks.spawn(rotation::run(cluster.clone()));
         tasks.spawn(announce::announce(cluster.clone(), lease.clone(), hosting.offered, begun.declared));
         tasks.spawn(peers::remember_peers(cluster.clone(), seams.disk.clone(), begun.file));
         tasks.spawn(guard::rest_when_doubted(cluster.clone(), lease.clone()));
@@ -349,7 +356,7 @@ impl Node {
         tasks.spawn(wiring::fan_in(context.clone(), changes));
         let mut guard = JoinSet::new();
         guard.spawn(guard::run(hosting.runtime.clone(), seams.clock.clone()));
-        Node { context, traffic, backend, tasks: tasks.0, guard }
+        Node { context, traffic, backend, identity, tasks: tasks.0, guard }
     }
 
     /// The node as its admin port uses it.

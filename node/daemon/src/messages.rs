@@ -3,6 +3,7 @@
 use fabric::ids::MachineId;
 use fabric::wire::{self, Record};
 use proptest::prelude::*;
+use smartnode_machines::data_age::DataAgesV1;
 use smartnode_machines::disks::{DeleteAskV1, DisksV1, RestoreAskV1};
 use smartnode_machines::moving::destination::{SurveyAnswerV1, SurveyAskV1};
 use smartnode_machines::moving::driver::{MoveAskV1, MoveNewsV1};
@@ -42,6 +43,7 @@ fn feed_all(body: &[u8]) {
     macro_rules! feed {
         ($($record:ty),+ $(,)?) => { $( let _ = read::<$record>(&framed::<$record>(body)); )+ };
     }
+    feed!(smartnode_member::rotation::InstallCaV1);
     feed!(StatusAskV1, StatusAnswerV1, TombstonesV1, IssueAskV1, IssueAnswerV1, ExecAskV1, LogsAskV1, LogLineV1);
     feed!(
         smartnode_backend::chunks::UploadedChunkV1,
@@ -63,6 +65,7 @@ fn feed_all(body: &[u8]) {
         NetworkAskV1,
         NetworkAnswerV1,
         DisksV1,
+        DataAgesV1,
         RestoreAskV1,
         DeleteAskV1
     );
@@ -75,6 +78,7 @@ fn feed_all(body: &[u8]) {
     feed!(CopyAskV1, VolumesAskV1, VolumesAnswerV1, HoldersAskV1, HoldersAnswerV1);
     feed!(smartnode_machines::volumes::sizes::SizeAskV1, smartnode_machines::volumes::sizes::SizeAnswerV1);
     feed!(smartnode_backend::history::HistoryAskV1, smartnode_backend::history::HistoryAnswerV1);
+    feed!(smartnode_backend::denials::DenialsRequestV1, smartnode_backend::denials::DenialsResponseV1);
     feed!(FolderAskV1, FolderAnswerV1);
     feed!(smartnode_backend::usage::UnsentUsageV1, smartnode_machines::logs::keep::KeepLogsV1);
     feed!(smartnode_storage::logs::LogQueryV1, smartnode_storage::logs::FoundV1);

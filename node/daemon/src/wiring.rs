@@ -18,6 +18,7 @@ use smartnode_machines::context::Context;
 use smartnode_machines::{cleanup, disks, images, logs, moving, operations, secrets, serving, sessions, volumes};
 use smartnode_member::asks::*;
 use smartnode_member::cluster::Cluster;
+use smartnode_member::identity::Identity;
 use smartnode_member::starting::Starting;
 use smartnode_member::{admission, clock};
 use smartnode_traffic::{context as traffic, door, kv, overlay, publish};
@@ -28,6 +29,8 @@ use tokio::sync::{mpsc, watch};
 pub struct ServerParts {
     /// Its membership.
     pub member: Starting<Cluster>,
+    /// Its certificates.
+    pub identity: Starting<Identity>,
     machines: Starting<Context>,
     traffic: Starting<traffic::Context>,
     backend: Starting<NodeBackend>,
@@ -145,9 +148,11 @@ pub async fn fan_in(context: Arc<Context>, changes: watch::Sender<u64>) {
 pub fn handlers(starts: &ServerParts, plane: &Plane) -> (Handlers, Registration, mpsc::Receiver<(NodeId, Bytes)>) {
     let mut router = Router::default();
     let registration = Ledger::register(&mut router);
-    let ServerParts { member, machines, traffic, backend } = starts;
+    let ServerParts { member, identity, machines, traffic, backend } = starts;
+    smartnode_member::rotation::register(&mut router, identity);
     smartnode_member::cold_start::register(&mut router, member);
     disks::register(&mut router, machines);
+    smartnode_machines::data_age::register(&mut router, machines);
     operations::elsewhere::register(&mut router, machines);
     moving::destination::register(&mut router, machines);
     door::register(&mut router, traffic);
@@ -155,6 +160,7 @@ pub fn handlers(starts: &ServerParts, plane: &Plane) -> (Handlers, Registration,
     kv::register(&mut router, traffic);
     secrets::register(&mut router, machines);
     chunks::register(&mut router, backend);
+    smartnode_backend::denials::register(&mut router, backend);
     history::register(&mut router, backend);
     usage::register(&mut router, backend);
     logs::keep::register(&mut router, machines);
@@ -164,8 +170,10 @@ pub fn handlers(starts: &ServerParts, plane: &Plane) -> (Handlers, Registration,
     router.on(NAMED, move |_, body| cleanup::driver::serve_named(here.clone(), body));
     let here = member.clone();
     router.on(TOMBSTONES, move |_, _| admission::tombstones(here.clone()));
-    let here = member.clone();
-    router.on(ISSUE, move |_, body| admission::serve_issue(here.clone(), body));
+    for (kind, issuer) in [(ISSUE, admission::Issuer::Oldest), (admission::ISSUE_NEWEST, admission::Issuer::Newest)] {
+        let here = member.clone();
+        router.on(kind, move |_, body| admission::serve_issue(here.clone(), issuer, body));
+    }
     let here = member.clone();
     router.on(BURY, move |peer, body| admission::serve_bury(here.clone(), peer, body));
     let here = member.clone();

@@ -6,11 +6,12 @@ use fabric::identity::CaKey;
 use fabric::ids::{Digest, NodeId, TokenId};
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{NodeRecord, Role, Tombstone};
-use fabric::rpc::{Peer, Refusal};
+use fabric::rpc::{Kind, Peer, Refusal};
 use fabric::token::JoinToken;
 use fabric::transport::join::{JoinAnswer, JoinRequest, RenewAnswer, RenewRequest};
 use fabric::wire;
 use raft_store::command::{Actor, Command, Outcome};
+use raft_store::state::CaRecord;
 
 use super::asks::{BURY, BuryAskV1, ISSUE, IssueAnswerV1, IssueAskV1, TombstonesV1};
 use super::cluster::Cluster;
@@ -18,6 +19,17 @@ use crate::starting::{Starting, started};
 
 /// Most peers whose addresses a joining node gets.
 const PEERS_MAX: usize = 16;
+/// Like [`ISSUE`], for the new CA of a rotation.
+pub const ISSUE_NEWEST: Kind = 396;
+
+/// Selects the signing CA during a rotation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Issuer {
+    /// The CA that every node trusts already.
+    Oldest,
+    /// The CA that remains afterwards.
+    Newest,
+}
 
 /// Admits a joining node. Idempotent by (token, node): a node that crashes before its certificate arrives can use the
 /// token again.
@@ -48,7 +60,7 @@ pub async fn admit(
         other => return Err(Refusal::new("internal", format!("the ledger answered with {other:?}"))),
     };
     cluster.transport.learn(id, request.address);
-    let issued = issue(&cluster, &admitted).await?;
+    let issued = issue(&cluster, &admitted, Issuer::Oldest).await?;
     Ok(JoinAnswer {
         cluster: cluster.id,
         certificate: issued.certificate,
@@ -83,15 +95,16 @@ pub async fn renew(starting: Starting<Cluster>, peer: Peer, request: RenewReques
     }
     let record = cluster.ledger.read(|state| state.nodes.get(&peer.id).cloned());
     let record = record.ok_or_else(|| Refusal::new("denied", "this node is not admitted"))?;
-    let issued = issue(&cluster, &record).await?;
+    let issued = issue(&cluster, &record, Issuer::Oldest).await?;
     Ok(RenewAnswer { certificate: issued.certificate, ca: issued.ca, cas: cas(&cluster) })
 }
 
 /// Signs here when this node holds the CA key, or else asks the voters.
-async fn issue(cluster: &Cluster, node: &NodeRecord) -> Result<IssueAnswerV1, Refusal> {
-    match sign(cluster, node) {
+pub(crate) async fn issue(cluster: &Cluster, node: &NodeRecord, issuer: Issuer) -> Result<IssueAnswerV1, Refusal> {
+    let kind = if issuer == Issuer::Newest { ISSUE_NEWEST } else { ISSUE };
+    match sign(cluster, node, issuer) {
         Some(answer) => Ok(answer),
-        None => cluster.ask_voters(ISSUE, wire::encode(&IssueAskV1 { public_key: node.public_key })).await,
+        None => cluster.ask_voters(kind, wire::encode(&IssueAskV1 { public_key: node.public_key })).await,
     }
 }
 
@@ -101,7 +114,7 @@ async fn issue(cluster: &Cluster, node: &NodeRecord) -> Result<IssueAnswerV1, Re
 /// # Errors
 /// When no node with the CA key can be reached.
 pub async fn tombstone(cluster: &Cluster, node: NodeId) -> Result<Tombstone, Refusal> {
-    if let Some(ca) = ca_key(cluster) {
+    if let Some(ca) = ca_key(cluster, Issuer::Newest) {
         return Ok(ca.tombstone(node, cluster.now_ms()));
     }
     let answer: TombstonesV1 = cluster.ask_voters(BURY, wire::encode(&BuryAskV1 { node })).await?;
@@ -110,17 +123,20 @@ pub async fn tombstone(cluster: &Cluster, node: NodeId) -> Result<Tombstone, Ref
 }
 
 /// A new certificate of an admitted node, if this one holds the CA key.
-pub fn sign(cluster: &Cluster, node: &NodeRecord) -> Option<IssueAnswerV1> {
-    let ca = ca_key(cluster)?;
+pub fn sign(cluster: &Cluster, node: &NodeRecord, issuer: Issuer) -> Option<IssueAnswerV1> {
+    Some(sign_with(cluster, &ca_key(cluster, issuer)?, node))
+}
+
+pub(crate) fn sign_with(cluster: &Cluster, ca: &CaKey, node: &NodeRecord) -> IssueAnswerV1 {
     let certificate = ca.issue(&node.public_key, node.role, cluster.clock.wall(), CERTIFICATE_TTL);
-    Some(IssueAnswerV1 { certificate, ca: ca.cert_der().to_vec() })
+    IssueAnswerV1 { certificate, ca: ca.cert_der().to_vec() }
 }
 
 /// Serves [`ISSUE`] only for keys that the ledger has admitted. So a request alone admits nobody.
 ///
 /// # Errors
 /// When the key is not admitted or this node has no CA key.
-pub async fn serve_issue(starting: Starting<Cluster>, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+pub async fn serve_issue(starting: Starting<Cluster>, issuer: Issuer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let cluster = started(&starting)?;
     let ask: IssueAskV1 = super::asks::read(&body)?;
     let id = NodeId::of_public_key(&ask.public_key);
@@ -132,7 +148,7 @@ pub async fn serve_issue(starting: Starting<Cluster>, body: Vec<u8>) -> Result<V
         record = find();
     }
     let record = record.ok_or_else(|| Refusal::new("denied", "this key is not admitted"))?;
-    let answer = sign(&cluster, &record).ok_or_else(|| Refusal::new("not-ready", "this node has no CA key"))?;
+    let answer = sign(&cluster, &record, issuer).ok_or_else(|| Refusal::new("not-ready", "this node has no CA key"))?;
     Ok(wire::encode(&answer))
 }
 
@@ -146,19 +162,21 @@ pub async fn serve_bury(starting: Starting<Cluster>, peer: Peer, body: Vec<u8>) 
     if peer.role != Role::Voter && peer.id != ask.node {
         return Err(Refusal::new("denied", "a worker removes itself alone"));
     }
-    let ca = ca_key(&cluster).ok_or_else(|| Refusal::new("not-ready", "this node has no CA key"))?;
+    let ca = ca_key(&cluster, Issuer::Newest).ok_or_else(|| Refusal::new("not-ready", "this node has no CA key"))?;
     Ok(wire::encode(&TombstonesV1 { tombstones: vec![ca.tombstone(ask.node, cluster.now_ms())] }))
 }
 
-/// The newest CA key in this node's replica of the ledger.
-fn ca_key(cluster: &Cluster) -> Option<CaKey> {
-    let parts = cluster.ledger.read(|state| {
-        let with_key =
-            state.cas.values().filter_map(|ca| Some((ca.revision, ca.cert_der.clone(), ca.key_pkcs8.clone()?)));
-        with_key.max_by_key(|(revision, ..)| *revision)
-    });
-    let (_, certificate, key) = parts?;
-    CaKey::from_parts(certificate, &key).ok()
+/// A CA key from this node's replica. The replica may be outdated, so CAs that this node has retired are skipped.
+fn ca_key(cluster: &Cluster, issuer: Issuer) -> Option<CaKey> {
+    let cas = cluster.ledger.read(|state| state.cas.clone());
+    let trust = cluster.trust.read().expect("no holder of this lock panics");
+    let (_, oldest) = cas.iter().filter(|(id, _)| trust.has_ca(**id)).min_by_key(|(_, ca)| ca.revision)?;
+    key_of(if issuer == Issuer::Newest { cas.values().max_by_key(|ca| ca.revision)? } else { oldest })
+}
+
+/// The signing key of a CA; `None` if the replica lacks it.
+pub fn key_of(ca: &CaRecord) -> Option<CaKey> {
+    CaKey::from_parts(ca.cert_der.clone(), ca.key_pkcs8.as_ref()?).ok()
 }
 
 /// Serves [`TOMBSTONES`].

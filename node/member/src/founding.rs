@@ -166,7 +166,8 @@ pub async fn join(
         && let Some(credentials) = certified(disk, &key)?
     {
         let trust = trusted(disk, &credentials)?;
-        if !trust.cas().any(|der| fabric::ids::Digest::of(der) == token.ca) {
+        // A service unit may repeat the original `join` command at every start.
+        if !trust.has_ca(token.ca) && !credentials.original_cas.contains(&token.ca) {
             return Err(FoundingError::OtherCluster { found: file.cluster, asked: token.ca.short() });
         }
         return Ok(file.cluster);
@@ -326,7 +327,8 @@ fn enter(
     let mut trust = Trust::new(answer.cas)?;
     // A member that gets a new certificate still knows which nodes were removed.
     if let Some(known) = Trust::load(disk).ok().flatten() {
-        trust.merge(known.tombstones().values().cloned())?;
+        let valid: Vec<_> = known.tombstones().values().filter(|stone| trust.has_ca(stone.ca)).cloned().collect();
+        trust.merge(valid)?;
     }
     trust.save(disk)?;
     credentials.save(disk)?;

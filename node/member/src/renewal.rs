@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::identity::Credentials;
 use fabric::ids::NodeId;
-use fabric::seams::Disk;
 
-use crate::admission;
-use crate::cluster::{Cluster, pause};
+use crate::admission::{self, Issuer};
+use crate::asks::IssueAnswerV1;
+use crate::cluster::pause;
+use crate::identity::Identity;
 
 /// Certificates are looked at this often; a renewal that failed is tried again then.
 const RENEWAL_LOOK: Duration = Duration::from_secs(60);
@@ -17,63 +17,56 @@ const RENEWAL_LOOK: Duration = Duration::from_secs(60);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Renews this node's certificate when a third of its life is left.
-pub async fn renew_certificate(cluster: Cluster, disk: Arc<dyn Disk>, mut credentials: Credentials) {
+pub async fn renew_certificate(identity: Arc<Identity>) {
+    let cluster = &identity.cluster;
     loop {
-        if credentials.renewal_due(cluster.clock.wall()) {
-            renew(&cluster, &*disk, &mut credentials).await;
+        let (held, now) = (identity.credentials().clone(), cluster.clock.wall());
+        if held.renewal_due(now) {
+            renew(&identity).await;
         }
-        if !pause(&cluster, RENEWAL_LOOK).await {
+        if held.next.is_some_and(|next| next.renewal_due(now)) {
+            renew_next(&identity).await;
+        }
+        if !pause(cluster, RENEWAL_LOOK).await {
             return;
         }
     }
 }
 
-async fn renew(cluster: &Cluster, disk: &dyn Disk, credentials: &mut Credentials) {
+async fn renew(identity: &Identity) {
+    let cluster = &identity.cluster;
     let others: BTreeSet<NodeId> =
         cluster.ledger.status().voters.into_iter().chain(cluster.membership.active().into_keys()).collect();
     for node in others.into_iter().filter(|node| *node != cluster.me) {
         let Ok(answer) = cluster.transport.renew(node, RENEWAL_TIMEOUT).await else { continue };
-        if take_renewed(cluster, disk, credentials, (answer.certificate, answer.ca)) {
+        if take_renewed(identity, IssueAnswerV1 { certificate: answer.certificate, ca: answer.ca }) {
             return;
         }
     }
     // The only voter of a cluster has no other node to ask.
     let own = cluster.ledger.read(|state| state.nodes.get(&cluster.me).cloned());
-    let signed = own.and_then(|own| admission::sign(cluster, &own));
-    if !signed.is_some_and(|signed| take_renewed(cluster, disk, credentials, (signed.certificate, signed.ca))) {
+    let signed = own.and_then(|own| admission::sign(cluster, &own, Issuer::Oldest));
+    if !signed.is_some_and(|signed| take_renewed(identity, signed)) {
         tracing::warn!("the certificate is due for renewal and no peer has renewed it yet");
     }
 }
 
-/// Uses a new certificate from now on if it expires later than the present one: its signer's clock may be wrong.
-fn take_renewed(
-    cluster: &Cluster,
-    disk: &dyn Disk,
-    present: &mut Credentials,
-    (certificate, ca): (Vec<u8>, Vec<u8>),
-) -> bool {
-    let (key, expires) = (present.key.clone(), present.expires());
-    let judged = {
-        let trust = cluster.trust.read().expect("no holder of this lock panics");
-        trust.verify(&certificate, cluster.clock.wall())
-    };
-    let renewed = judged.and_then(|_| Credentials::new(key, certificate, ca)).and_then(|renewed| {
-        if renewed.expires() > expires {
-            renewed.save(disk)?;
-        }
-        Ok(renewed)
-    });
-    match renewed {
-        Ok(renewed) if renewed.expires() > expires => {
-            cluster.transport.set_credentials(&renewed);
-            *present = renewed;
-            tracing::info!("the certificate is renewed");
-            true
-        }
-        Ok(_) => false,
-        Err(error) => {
-            tracing::warn!(%error, "a renewed certificate cannot be used");
-            false
-        }
+/// Renews the certificate of the new CA, since a rotation may last longer than a certificate.
+async fn renew_next(identity: &Identity) {
+    let cluster = &identity.cluster;
+    let Some(own) = cluster.ledger.read(|state| state.nodes.get(&cluster.me).cloned()) else { return };
+    match admission::issue(cluster, &own, Issuer::Newest).await {
+        Ok(issued) => _ = take_renewed(identity, issued),
+        Err(error) => tracing::warn!(%error, "failed to renew the certificate of the new CA"),
     }
+}
+
+fn take_renewed(identity: &Identity, issued: IssueAnswerV1) -> bool {
+    let renewed = identity.renew(issued);
+    match &renewed {
+        Ok(true) => tracing::info!("the certificate is renewed"),
+        Ok(false) => {}
+        Err(error) => tracing::warn!(%error, "a renewed certificate cannot be used"),
+    }
+    renewed.unwrap_or(false)
 }

@@ -84,21 +84,22 @@ pub enum StartError {
     Founding(#[from] raft_store::ledger::LedgerError),
 }
 
-/// Loads the CAs that this node trusts, and the list of removed nodes. A list that is lost is begun anew from the CA
-/// that issued this node's certificate: other CAs and removed nodes are in the ledger and at every peer, and come back
-/// from there.
+/// Loads the CAs that this node trusts, and the list of removed nodes. A lost file is rebuilt from the CAs that
+/// issued this node's certificates; removed nodes come back from the ledger and from peers.
 ///
 /// # Errors
 /// When the disk fails.
 pub fn trusted(disk: &dyn Disk, credentials: &Credentials) -> Result<Trust, IdentityError> {
     let lost = match Trust::load(disk) {
+        // A crash may have interrupted a CA change after `node.crt` was written.
+        Ok(Some(mut trust)) if credentials.ca_revision > 0 => return trust.set_cas(credentials.cas()).map(|()| trust),
         Ok(Some(trust)) => return Ok(trust),
         Ok(None) => "it is missing".to_owned(),
         Err(error @ IdentityError::Disk { .. }) => return Err(error),
         Err(error) => fabric::human::with_causes(&error),
     };
     tracing::warn!(reason = %lost, "the file trust is made anew from this node's certificate");
-    let trust = Trust::new([credentials.ca.clone()])?;
+    let trust = Trust::new(credentials.cas())?;
     trust.save(disk)?;
     Ok(trust)
 }

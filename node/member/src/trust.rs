@@ -1,5 +1,4 @@
-//! Keeps the trusted CAs and the list of removed nodes up to date: from the ledger, and from peers whose tombstones
-//! differ.
+//! Keeps the list of removed nodes up to date: from the ledger, and from peers whose tombstones differ.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,29 +6,29 @@ use std::time::Duration;
 
 use fabric::ids::NodeId;
 use fabric::rpc::Rpc;
-use fabric::seams::Disk;
 use fabric::wire;
 
 use crate::asks::{TOMBSTONES, TombstonesV1};
-use crate::cluster::Cluster;
+use crate::identity::Identity;
 
 /// Time-out for a request for tombstones.
 const TRUST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Nodes asked about tombstones in one round, until one answers.
 const TRUST_ASKED_MAX: usize = 3;
 
-/// Takes in CAs and tombstones from the ledger, and tombstones from peers whose set differs. So this node cuts off a
+/// Takes in tombstones from the ledger, and tombstones from peers whose set differs. So this node cuts off a
 /// removed one as soon as it hears of the removal in either way.
-pub async fn follow_trust(cluster: Cluster, disk: Arc<dyn Disk>) {
+pub async fn follow_trust(identity: Arc<Identity>) {
+    let cluster = &identity.cluster;
     let (mut ledger, mut gossip) = (cluster.ledger.changed(), cluster.gossip.changed());
     let (mut applied, mut asked) = (u64::MAX, None);
     loop {
         let index = *ledger.borrow_and_update();
         if applied != index {
             applied = index;
-            from_ledger(&cluster, &*disk);
+            from_ledger(&identity);
         }
-        from_peers(&cluster, &*disk, &mut asked).await;
+        from_peers(&identity, &mut asked).await;
         tokio::select! {
             biased;
             () = cluster.shutdown.cancelled() => return,
@@ -39,19 +38,18 @@ pub async fn follow_trust(cluster: Cluster, disk: Arc<dyn Disk>) {
     }
 }
 
-fn from_ledger(cluster: &Cluster, disk: &dyn Disk) {
-    let known: BTreeSet<NodeId> = {
+fn from_ledger(identity: &Identity) {
+    let cluster = &identity.cluster;
+    let recorded = cluster.ledger.read(|state| state.tombstones.clone());
+    let missing = {
         let trust = cluster.trust.read().expect("no holder of this lock panics");
-        trust.tombstones().keys().copied().collect()
+        recorded.values().filter(|stone| trust.has_ca(stone.ca) && !trust.is_removed(stone.node)).cloned().collect()
     };
-    let (tombstones, cas) = cluster.ledger.read(|state| {
-        let news: Vec<_> = state.tombstones.values().filter(|stone| !known.contains(&stone.node)).cloned().collect();
-        (news, state.cas.values().map(|ca| ca.cert_der.clone()).collect::<Vec<_>>())
-    });
-    accept(cluster, disk, tombstones, cas);
+    accept(identity, missing);
 }
 
-async fn from_peers(cluster: &Cluster, disk: &dyn Disk, asked: &mut Option<NodeId>) {
+async fn from_peers(identity: &Identity, asked: &mut Option<NodeId>) {
+    let cluster = &identity.cluster;
     let own = cluster.trust.read().expect("no holder of this lock panics").digest();
     // Gossip of dead nodes is kept for a while, but they do not answer.
     let alive = cluster.membership.active();
@@ -63,7 +61,7 @@ async fn from_peers(cluster: &Cluster, disk: &dyn Disk, asked: &mut Option<NodeI
         *asked = Some(node);
         let Ok(answer) = cluster.transport.call(node, TOMBSTONES, Vec::new(), TRUST_TIMEOUT).await else { continue };
         let Ok(answer) = wire::decode::<TombstonesV1>(&answer) else { continue };
-        return accept(cluster, disk, answer.tombstones, Vec::new());
+        return accept(identity, answer.tombstones);
     }
 }
 
@@ -77,28 +75,20 @@ fn in_turn(mut nodes: BTreeSet<NodeId>, last: &Option<NodeId>) -> Vec<NodeId> {
     later.into_iter().chain(nodes).collect()
 }
 
-fn accept(cluster: &Cluster, disk: &dyn Disk, tombstones: Vec<fabric::model::Tombstone>, cas: Vec<Vec<u8>>) {
-    let (removed, changed): (Vec<NodeId>, _) = {
+fn accept(identity: &Identity, mut tombstones: Vec<fabric::model::Tombstone>) {
+    let cluster = &identity.cluster;
+    let removed: Vec<NodeId> = {
         let mut trust = cluster.trust.write().expect("no holder of this lock panics");
-        let before = (trust.digest(), trust.cas().count());
-        for ca in cas {
-            if let Err(error) = trust.add_ca(ca) {
-                tracing::warn!(%error, "a CA of the ledger was not taken in");
-            }
-        }
+        // During a rotation, peers may have tombstones of a CA that this node has retired or not installed yet.
+        tombstones.retain(|stone| trust.has_ca(stone.ca) && !trust.is_removed(stone.node));
         let named: Vec<NodeId> = tombstones.iter().map(|stone| stone.node).collect();
-        let known: Vec<NodeId> = named.into_iter().filter(|node| trust.is_removed(*node)).collect();
-        let all: Vec<NodeId> = tombstones.iter().map(|stone| stone.node).collect();
         if let Err(error) = trust.merge(tombstones) {
             tracing::warn!(%error, "tombstones were not taken in");
         }
-        let changed = before != (trust.digest(), trust.cas().count());
-        let new = all.into_iter().filter(|node| !known.contains(node) && trust.is_removed(*node)).collect();
-        (new, changed.then(|| trust.clone()))
+        named.into_iter().filter(|node| trust.is_removed(*node)).collect()
     };
-    // Handshakes read the trusted CAs, and must not wait for the disk: so the lock is not held here.
-    if let Some(trust) = changed
-        && let Err(error) = trust.save(disk)
+    if !removed.is_empty()
+        && let Err(error) = identity.save_trust()
     {
         tracing::warn!(%error, "whom to trust could not be written down; it is in force all the same");
     }

@@ -1,0 +1,104 @@
+//! This node's certificates and trusted CAs. Renewals, CA changes and tombstones take turns at their files.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use fabric::identity::{Credentials, IdentityError, Trust};
+use fabric::ids::Digest;
+use fabric::seams::Disk;
+use smartnode_settings::config::CA_FILE;
+
+use crate::asks::IssueAnswerV1;
+use crate::cluster::Cluster;
+
+/// The owner of `node.crt`, `trust` and `ca.pem` in a running node.
+pub struct Identity {
+    pub(crate) cluster: Cluster,
+    disk: Arc<dyn Disk>,
+    credentials: Mutex<Credentials>,
+}
+
+impl Identity {
+    /// Takes over the credentials with which the node has started.
+    pub fn new(cluster: Cluster, disk: Arc<dyn Disk>, credentials: Credentials) -> Arc<Self> {
+        Arc::new(Identity { cluster, disk, credentials: Mutex::new(credentials) })
+    }
+
+    pub(crate) fn credentials(&self) -> MutexGuard<'_, Credentials> {
+        self.credentials.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A copy, so that handshakes do not wait for the disk.
+    fn trust(&self) -> Trust {
+        self.cluster.trust.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn save_trust(&self) -> Result<(), IdentityError> {
+        let _exclusive = self.credentials();
+        self.trust().save(&*self.disk)
+    }
+
+    /// Writes `ca.pem` for clients.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn export_cas(&self) -> Result<(), IdentityError> {
+        let _exclusive = self.credentials();
+        let written = self.disk.write(CA_FILE, self.trust().to_pem().as_bytes());
+        written.map_err(|source| IdentityError::Disk { file: CA_FILE, source })
+    }
+
+    /// Rejects an expired certificate, since the issuer's clock may be wrong.
+    fn verify(&self, held: &Credentials, issued: IssueAnswerV1) -> Result<Credentials, IdentityError> {
+        Trust::new([issued.ca.clone()])?.verify(&issued.certificate, self.cluster.clock.wall())?;
+        Credentials::new(held.key.clone(), issued.certificate, issued.ca)
+    }
+
+    /// Replaces the certificate of the same CA, if the new one expires later. Returns whether it did.
+    pub(crate) fn renew(&self, issued: IssueAnswerV1) -> Result<bool, IdentityError> {
+        let mut held = self.credentials();
+        let mut renewed = self.verify(&held, issued)?;
+        let replaced = held.all().find(|it| it.ca == renewed.ca).ok_or(IdentityError::Untrusted)?;
+        if renewed.expires() <= replaced.expires() {
+            return Ok(false);
+        }
+        let mut updated = held.clone();
+        if renewed.ca == held.ca {
+            (renewed.next, renewed.ca_revision) = (updated.next, updated.ca_revision);
+            renewed.original_cas = updated.original_cas;
+            updated = renewed;
+        } else {
+            updated.next = Some(Box::new(renewed));
+        }
+        updated.save(&*self.disk)?;
+        self.cluster.transport.set_credentials(&updated);
+        *held = updated;
+        Ok(true)
+    }
+
+    /// Presents these certificates and trusts exactly their CAs, unless a later change is installed already.
+    pub(crate) fn install(
+        &self,
+        revision: u64,
+        first: IssueAnswerV1,
+        second: Option<IssueAnswerV1>,
+    ) -> Result<(), IdentityError> {
+        let mut held = self.credentials();
+        if revision > held.ca_revision {
+            let mut updated = self.verify(&held, first)?;
+            updated.next = second.map(|issued| self.verify(&held, issued)).transpose()?.map(Box::new);
+            updated.ca_revision = revision;
+            updated.original_cas = match held.ca_revision {
+                0 => self.trust().cas().map(Digest::of).collect(),
+                _ => held.original_cas.clone(),
+            };
+            updated.save(&*self.disk)?;
+            self.cluster.trust.write().unwrap_or_else(PoisonError::into_inner).set_cas(updated.cas())?;
+            self.cluster.transport.set_credentials(&updated);
+            tracing::info!(revision, trusted_cas = updated.all().count(), "installed a CA change");
+            *held = updated;
+        }
+        drop(held);
+        self.save_trust()?;
+        self.export_cas()
+    }
+}
