@@ -1,0 +1,43 @@
+//! The cluster CAs that a client trusts. They follow a CA rotation, which voters announce in their certificate chains.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use fabric::identity::Trust;
+use fabric::seams::real::KernelClock;
+use fabric::transport::admin_client_tls;
+use rustls::ClientConfig;
+use rustls::pki_types::CertificateDer;
+
+/// Receives the trusted CAs whenever they change.
+pub type OnCaChange = Box<dyn Fn(&Trust) + Send + Sync>;
+
+pub(super) struct ClusterCas {
+    trust: Mutex<Trust>,
+    on_change: OnCaChange,
+}
+
+impl fmt::Debug for ClusterCas {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ClusterCas")
+    }
+}
+
+impl ClusterCas {
+    pub(super) fn new(trust: Trust, on_change: OnCaChange) -> Self {
+        ClusterCas { trust: Mutex::new(trust), on_change }
+    }
+
+    pub(super) fn config(&self) -> Arc<ClientConfig> {
+        admin_client_tls(Arc::new(KernelClock), self.trust.lock().unwrap_or_else(PoisonError::into_inner).clone())
+    }
+
+    /// `chain` must come from a completed handshake.
+    pub(super) fn update(&self, chain: &[CertificateDer<'_>]) {
+        let mut trust = self.trust.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(updated) = trust.updated_by(chain) {
+            (self.on_change)(&updated);
+            *trust = updated;
+        }
+    }
+}

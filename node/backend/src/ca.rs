@@ -1,0 +1,152 @@
+//! CA rotation through the admin port.
+
+use async_trait::async_trait;
+use fabric::identity::{CaKey, Trust};
+use fabric::ids::{Digest, NodeId};
+use fabric::model::{MachineRecord, Name};
+use raft_store::command::{Ca, CaCommand, PolicyKind};
+use raft_store::state::{CaRecord, State};
+use smartnode_api::backend::{CaBackend, One, Read, Result, Write};
+use smartnode_api::failure::Failure;
+use smartnode_api::types::{CaImpact, CaStatus};
+
+use super::NodeBackend;
+
+fn usable_old_tokens(state: &State, now_ms: u64) -> Vec<String> {
+    let ids = state.settings.later.ca_rotation.iter().flat_map(|rotation| &rotation.old_tokens);
+    let tokens = ids.filter_map(|id| state.tokens.get(id));
+    let usable = tokens.filter(|token| token.expires_ms > now_ms && token.admitted.len() < token.uses as usize);
+    usable.map(|token| token.id.to_string()).collect()
+}
+
+/// A machine reads its token at start, so one that is older than the new CA may hold a token of the old one.
+fn services_with_old_tokens(state: &State, new: &CaRecord) -> Vec<String> {
+    let is_old = |machine: &&MachineRecord| machine.spec.options.api && machine.created_ms <= new.added_ms;
+    let services = state.machines.values().filter(is_old).filter_map(|machine| state.service_of(machine.id));
+    let mut names: Vec<_> = services.map(|service| format!("{}/{}", service.tenant, service.name)).collect();
+    names.sort();
+    names.dedup();
+    names
+}
+
+fn impact(state: &State, new: &CaRecord, pending_nodes: &[String], now_ms: u64) -> Vec<CaImpact> {
+    let policies = |kind| -> Vec<String> {
+        let keys = state.policies_of(kind).map(|record| &record.key);
+        keys.map(|key| format!("{}/{}", key.tenant.as_ref().map_or("", Name::as_str), key.name)).collect()
+    };
+    let mut all = Vec::new();
+    let mut add = |kind: &str, names: Option<Vec<String>>, message: &str, hint: &str| {
+        if names.as_ref().is_none_or(|names| !names.is_empty()) {
+            let names = names.unwrap_or_default();
+            all.push(CaImpact { kind: kind.into(), names, message: message.into(), hint: hint.into() });
+        }
+    };
+    add(
+        "node",
+        Some(pending_nodes.to_vec()),
+        "Nodes without the new CA are disconnected",
+        "start them first, or afterwards delete node.crt in their data directories and join with a new token",
+    );
+    add("join-token", Some(usable_old_tokens(state, now_ms)), "Join tokens are revoked", "smartnode token create");
+    add(
+        "service-token",
+        Some(services_with_old_tokens(state, new)),
+        "Services with machines older than the new CA lose API access",
+        "replace their tokens first: smartnode service rotate-token NAME --tenant TENANT",
+    );
+    add(
+        "vpn-client",
+        Some(policies(PolicyKind::Client)),
+        "VPN clients are disconnected, because the gateway keys change",
+        "afterwards create them again, or copy the new public keys from: smartnode vpn list -o json",
+    );
+    add(
+        "domain-login",
+        Some(policies(PolicyKind::Door)),
+        "Browser sessions older than the new CA end",
+        "users log in again",
+    );
+    add(
+        "client",
+        None,
+        "Contexts that were not used since the rotation began, and older copies of ca.pem, reject the cluster",
+        "run any command with each context first; update copies with: smartnode ca status --pem",
+    );
+    all
+}
+
+impl NodeBackend {
+    fn describe_ca(&self) -> Result<CaStatus> {
+        let state = self.cluster.ledger.read(State::clone);
+        let (fingerprint, current) = state.current_ca().ok_or_else(|| {
+            Failure::new("not-ready", "this node has no replica of the ledger").hint("run the command on a voter")
+        })?;
+        let previous = state.previous_ca();
+        let cas: Vec<_> = previous.iter().map(|(_, ca)| *ca).chain([current]).map(|ca| ca.cert_der.clone()).collect();
+        let names = |include: &dyn Fn(&NodeId) -> bool| {
+            let mut names: Vec<_> = state.nodes_pending_ca().filter(include).map(|node| state.name_of(node)).collect();
+            names.sort();
+            names
+        };
+        let (pending_nodes, alive) = (names(&|_| true), self.cluster.membership.active());
+        let now_ms = self.cluster.ledger.now_ms();
+        Ok(CaStatus {
+            fingerprint: fingerprint.to_string(),
+            created_ms: current.added_ms,
+            previous: previous.map(|(fingerprint, _)| fingerprint.to_string()),
+            pem: Trust::new(cas).map_err(|error| Failure::internal(error.to_string()))?.to_pem(),
+            nodes: state.nodes.len() as u64,
+            offline_nodes: names(&|node| *node != self.cluster.me && !alive.contains_key(node)),
+            impact: previous.map(|_| impact(&state, current, &pending_nodes, now_ms)).unwrap_or_default(),
+            pending_nodes,
+        })
+    }
+
+    async fn change_ca(&self, write: &Write, command: CaCommand) -> Result<CaStatus> {
+        let applied = self.write_at(write, command.into()).await?;
+        if !write.dry_run {
+            self.cluster.ledger.wait_applied(applied.index).await?;
+        }
+        self.describe_ca()
+    }
+
+    /// Even a forced retirement must leave a quorum, or the disconnected nodes could never join again.
+    fn check_quorum_has_ca(&self) -> Result<()> {
+        let status = self.cluster.ledger.status();
+        let voters = [status.voters, status.witnesses].concat();
+        let missing =
+            self.cluster.ledger.read(|state| state.nodes_pending_ca().filter(|it| voters.contains(it)).count());
+        if missing * 2 < voters.len() {
+            return Ok(());
+        }
+        let message =
+            format!("{missing} of {} voters lack the new CA: the cluster would lose its quorum", voters.len());
+        Err(Failure::new("conflict", message).hint("wait for them: smartnode ca rotate --wait"))
+    }
+}
+
+#[async_trait]
+impl CaBackend for NodeBackend {
+    async fn ca_status(&self, read: &Read) -> Result<One<CaStatus>> {
+        self.fresh(read).await?;
+        Ok(self.one(self.describe_ca()?))
+    }
+
+    async fn rotate_ca(&self, write: &Write) -> Result<CaStatus> {
+        let key = CaKey::generate(&*self.context.seams.entropy, self.cluster.ledger.time());
+        let ca = Ca { cert_der: key.cert_der().to_vec(), key_pkcs8: key.key_pkcs8() };
+        self.change_ca(write, CaCommand::Rotate(ca)).await
+    }
+
+    async fn retire_ca(&self, write: &Write, expected: Option<Digest>, force: bool) -> Result<CaStatus> {
+        self.cluster.ledger.linearizable().await?;
+        let previous = self.cluster.ledger.read(|state| state.previous_ca().map(|(fingerprint, _)| *fingerprint));
+        let impact = self.describe_ca()?.impact;
+        if force && previous.is_some() {
+            self.check_quorum_has_ca()?;
+        }
+        // Without a rotation the ledger rejects the request, unless it repeats an idempotency key.
+        let ca = expected.or(previous).unwrap_or(self.newest_ca()?);
+        Ok(CaStatus { impact, ..self.change_ca(write, CaCommand::Retire { ca, force }).await? })
+    }
+}

@@ -1,0 +1,130 @@
+//! `ca`: rotation of the cluster CA.
+
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::Subcommand;
+use fabric::human;
+use serde_json::json;
+use smartnode_api::failure::Class;
+use smartnode_api::types::CaStatus;
+use smartnode_settings::error::{CliError, Exit, Result};
+use tokio::time::{Instant, sleep};
+
+use super::output;
+use super::progress::Progress;
+use super::session::Session;
+
+const STATUS_PATH: &str = "/v1/ca";
+const CURRENT_STATUS_PATH: &str = "/v1/ca?consistency=linearizable";
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// `ca`.
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum CaCommand {
+    /// Show the cluster CA and the progress of a rotation
+    Status {
+        /// Print the trusted CA certificates as PEM.
+        #[arg(long)]
+        pem: bool,
+    },
+    /// Install a new CA on all nodes; the old one stays trusted until `ca retire`
+    Rotate,
+    /// Stop trusting the old CA; --dry-run lists what will stop working
+    Retire {
+        /// Disconnect nodes that have not installed the new CA.
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+fn progress(status: &CaStatus) -> String {
+    let updated = status.nodes.saturating_sub(status.pending_nodes.len() as u64);
+    let mut text = format!("{updated}/{} up to date", status.nodes);
+    for (at, node) in status.pending_nodes.iter().enumerate() {
+        let state = if status.offline_nodes.contains(node) { " (down)" } else { "" };
+        text += &format!("{} {node}{state}", if at == 0 { "; waiting for" } else { "," });
+    }
+    text
+}
+
+fn summary(status: &CaStatus) -> String {
+    let age = human::age(output::now_ms(), status.created_ms);
+    let mut text = format!("CA:      {}\nCreated: {age}\nNodes:   {}\n", status.fingerprint, progress(status));
+    if let Some(previous) = &status.previous {
+        text += &format!("Old CA:  {previous} (still trusted)\nNext:    smartnode ca retire --dry-run\n");
+    }
+    text
+}
+
+fn impact(status: &CaStatus) -> String {
+    let mut text = "When the old CA is retired:".to_owned();
+    for item in &status.impact {
+        let colon = if item.names.is_empty() { "" } else { ": " };
+        text += &format!("\n- {}{colon}{}\n  hint: {}", item.message, item.names.join(", "), item.hint);
+    }
+    text
+}
+
+/// With `--wait`, waits until every node that is up has installed the change.
+async fn wait(session: &mut Session, mut status: CaStatus) -> Result<CaStatus> {
+    let (printer, deadline) = (Progress::new(session.global.quiet), Instant::now() + session.global.timeout);
+    while session.waits() && status.pending_nodes.len() > status.offline_nodes.len() {
+        if Instant::now() >= deadline {
+            return Err(CliError::new(Exit::Timeout, format!("timed out with nodes {}", progress(&status)))
+                .hint("the cluster keeps trying, and the leader logs the cause; check with: smartnode ca status"));
+        }
+        printer.say(&format!("nodes: {}", progress(&status)));
+        sleep(POLL_INTERVAL).await;
+        match session.client.get(CURRENT_STATUS_PATH).await {
+            Ok(current) => status = current,
+            Err(failure) if matches!(failure.class, Class::Timeout | Class::Unreachable) => {}
+            Err(failure) => return Err(failure.into()),
+        }
+    }
+    Ok(status)
+}
+
+async fn retire(session: &mut Session, force: bool) -> Result<CaStatus> {
+    let before: CaStatus = session.client.get(CURRENT_STATUS_PATH).await?;
+    if before.previous.is_some() {
+        session.confirm_cost(&impact(&before), "Retire the old CA")?;
+    }
+    // Naming a CA keeps the request from ending a rotation that the user has not confirmed.
+    let request = json!({ "fingerprint": before.previous.unwrap_or(before.fingerprint), "force": force });
+    let retired: CaStatus = session.write(Method::POST, "/v1/ca/retire", &request).await?;
+    let status = CaStatus { impact: retired.impact.clone(), ..wait(session, retired).await? };
+    if !session.global.dry_run {
+        session
+            .say("Retired the old CA. Earlier cluster backups would restore it, so create a new one: smartnode backup");
+        if !status.pending_nodes.is_empty() {
+            session.say(&format!("warning: still trusted by {} until updated", status.pending_nodes.join(", ")));
+        }
+    }
+    Ok(status)
+}
+
+/// `ca`.
+///
+/// # Errors
+/// Errors of the API; `timeout` if a node that is up does not install the change.
+pub async fn run(session: &mut Session, command: CaCommand) -> Result<()> {
+    let is_preview = session.global.dry_run && !matches!(command, CaCommand::Status { .. });
+    let status: CaStatus = match command {
+        CaCommand::Status { pem: true } => {
+            return output::print(&session.client.get::<CaStatus>(STATUS_PATH).await?.pem);
+        }
+        CaCommand::Status { pem: false } => session.client.get(STATUS_PATH).await?,
+        CaCommand::Rotate => {
+            let started = session.write(Method::POST, "/v1/ca/rotate", &json!({})).await?;
+            let status = wait(session, started).await?;
+            // A context learns the new CA from a handshake, so this needs a new connection.
+            let _ = session.client.another().get::<CaStatus>(STATUS_PATH).await;
+            status
+        }
+        CaCommand::Retire { force } => retire(session, force).await?,
+    };
+    let text = || if is_preview { String::new() } else { summary(&status) };
+    output::one(session.global.output, &status, &status.fingerprint, text)
+}
