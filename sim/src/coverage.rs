@@ -32,8 +32,10 @@ const LINES: [(&str, &str); 13] = [
 ];
 
 /// Situations that a long swarm of whole nodes under all faults must reach.
-pub const SITUATIONS: [&str; 109] = [
+pub const SITUATIONS: [&str; 111] = [
     "balanced",
+    "ca-retired",
+    "ca-rotated",
     "copies-compared",
     "copies-damaged",
     "copies-rejected",

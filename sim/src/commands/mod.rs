@@ -164,7 +164,7 @@ impl Settings {
             SoftwareKind::Ledger => Arc::new(Ledgers::new(Cluster::new(seed, self.nodes)?, calm_us, budget)),
             SoftwareKind::Node => {
                 let upgrades = seed.is_multiple_of(UPGRADED_SEEDS).then_some(seed / UPGRADED_SEEDS);
-                let nodes = Nodes::new(calm_us, budget, upgrades);
+                let nodes = Nodes::new(calm_us, budget, upgrades).with_rotations(seed);
                 // The database workload damages volumes, so it runs only where disks may rot.
                 Arc::new(if self.faults.has(Fault::Rot) { nodes.with_database(seed) } else { nodes })
             }

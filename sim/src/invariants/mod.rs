@@ -24,6 +24,7 @@ pub mod same_state;
 pub mod services;
 pub mod takeovers;
 pub mod told;
+pub mod trusted_cas;
 pub mod volumes;
 pub mod wishes;
 pub mod write_order;

@@ -19,6 +19,7 @@ pub mod outside;
 pub mod ping;
 pub mod projects;
 pub mod roster;
+pub mod rotations;
 pub mod served;
 pub mod sharing;
 pub mod sinks;

@@ -43,6 +43,7 @@ use crate::disk::HostDisk;
 use crate::invariants::converged::{self, View};
 use crate::invariants::moved::Destroyed;
 use crate::invariants::takeovers::Takeover;
+use crate::invariants::trusted_cas;
 use crate::invariants::{last_copies, volumes, wishes};
 use crate::kernel::Running;
 use crate::net::address;
@@ -59,6 +60,7 @@ use crate::software::history::{History, WRITES_IN_CALM_US, is_whole};
 use crate::software::operators::Operators;
 use crate::software::projects;
 use crate::software::roster::Roster;
+use crate::software::rotations::Rotations;
 use crate::software::sinks::Listener;
 use crate::switches::{Air, FakeSwitches};
 use crate::volumes::{FakeVolumes, Vaults};
@@ -141,6 +143,7 @@ pub struct Nodes {
     air: Air,
     vaults: Vaults,
     database: Option<Database>,
+    rotations: Option<Rotations>,
     clocks: Clocks,
     calm_us: u64,
     /// See [`Roster::version`].
@@ -175,6 +178,7 @@ impl Nodes {
             air,
             vaults,
             database: None,
+            rotations: None,
             clocks: Clocks::default(),
             calm_us,
             upgrades,
@@ -184,6 +188,11 @@ impl Nodes {
     /// Adds the database workload of the run with this seed.
     pub fn with_database(self, seed: u64) -> Self {
         Nodes { database: Some(Database::new(seed, self.vaults.clone(), self.budget.clone())), ..self }
+    }
+
+    /// Adds CA rotations to the runs of even seeds.
+    pub fn with_rotations(self, seed: u64) -> Self {
+        Nodes { rotations: seed.is_multiple_of(2).then(Rotations::default), ..self }
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeMap<HostId, Arc<Context>>> {
@@ -388,6 +397,11 @@ impl Nodes {
                 database.work(boot, ledger, &self.roster).await;
             }
         };
+        let rotations = async {
+            if let Some(rotations) = &self.rotations {
+                rotations.work(boot, node, &self.budget, &self.roster).await;
+            }
+        };
         let work = async {
             tokio::join!(
                 self.history.work(boot, ledger),
@@ -400,6 +414,7 @@ impl Nodes {
                 self.prove(boot),
                 self.clocks.watch(boot, ledger, &self.roster),
                 database,
+                rotations,
             );
             std::future::pending::<()>().await;
         };
@@ -499,6 +514,10 @@ impl Software for Nodes {
         if let Some(ledger) = self.history.ledger(up) {
             failed.extend(self.machine_violations(up, &ledger));
             failed.extend(self.operators.settled(&ledger));
+            for cluster in self.running().values().map(|context| &context.cluster) {
+                let trust = cluster.trust.read().unwrap_or_else(PoisonError::into_inner);
+                failed.extend(ledger.read(|state| trusted_cas::converged(state, cluster.me, &trust)));
+            }
             failed.extend(ledger.read(wishes::check));
             failed.extend(ledger.read(greedy::check));
             failed.extend(ledger.read(|state| self.listener.verdict(state)));

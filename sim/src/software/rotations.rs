@@ -1,0 +1,63 @@
+//! Rotates the cluster CA repeatedly, and samples trust stores for [`crate::invariants::trusted_cas`].
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use smartnode_api::backend::{Backend, CaBackend, Write};
+use smartnode_daemon::Node;
+use smartnode_member::cluster::Cluster;
+
+use crate::actor::Boot;
+use crate::invariants::trusted_cas::TrustedCas;
+use crate::software::budget::Budget;
+use crate::software::roster::Roster;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Probability that a node attempts the next step in an interval.
+const STEP_PROBABILITY: f64 = 0.06;
+
+/// The CA workload. Clones share its state.
+#[derive(Debug, Clone, Default)]
+pub struct Rotations(Arc<Mutex<TrustedCas>>);
+
+impl Rotations {
+    /// Runs at one node. Returns after a violation.
+    pub async fn work(&self, boot: &Boot, node: &Node, budget: &Budget, roster: &Roster) {
+        let mut rng = StdRng::seed_from_u64(boot.seed ^ 0xca);
+        loop {
+            if let Some(violation) = self.check(&node.context().cluster) {
+                return boot.recorder.violation(&violation);
+            }
+            tokio::time::sleep(INTERVAL).await;
+            let is_active = boot.recorder.world_us() < boot.calm_us && roster.has_first();
+            if is_active && rng.random_bool(STEP_PROBABILITY) && budget.take() {
+                let step = step(node).await;
+                boot.recorder.event(format_args!("CA rotation: {step:?}"));
+                step.into_iter().for_each(|situation| roster.reached(situation));
+            }
+        }
+    }
+
+    fn check(&self, cluster: &Cluster) -> Option<String> {
+        let trust = cluster.trust.read().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        cluster.ledger.read(|state| seen.check(state, cluster.me, &trust))
+    }
+}
+
+/// Starts a rotation or retires the old CA. Returns the situation reached.
+async fn step(node: &Node) -> Option<&'static str> {
+    let backend = node.backend();
+    let write = |dry_run| Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run };
+    let Some(old) = node.context().cluster.ledger.read(|state| state.previous_ca().map(|(ca, _)| *ca)) else {
+        return backend.rotate_ca(&write(false)).await.ok().map(|_| "ca-rotated");
+    };
+    // Simulated hosts never replace their join tokens, so a token missing from this list shows as a host that cannot join.
+    let preview = backend.retire_ca(&write(true), Some(old), false).await.ok()?;
+    if preview.impact.iter().any(|impact| impact.kind == "join-token") {
+        return None;
+    }
+    backend.retire_ca(&write(false), Some(old), false).await.ok().map(|_| "ca-retired")
+}
