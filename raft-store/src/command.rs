@@ -10,6 +10,7 @@
 
 mod access;
 mod answer;
+mod ca;
 mod deploy;
 mod door;
 mod origin;
@@ -37,6 +38,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 pub use access::*;
 pub use answer::*;
+pub use ca::{CA_ROTATION_LEVEL, CaCommand, CaCommandV1};
 pub use deploy::*;
 pub use door::*;
 pub use origin::{OriginChange, OriginChangeV1, SetOrigin, SetOriginV1};
@@ -686,7 +688,9 @@ impl CommandV1 {
             CommandV1::Volume(command) => command.needs_level(),
             CommandV1::Door { .. } | CommandV1::Secret(_) => 3,
             CommandV1::Setting(ask) => ask.needs_level(),
+            CommandV1::Wall(ask) if matches!(**ask, WallAsk::RequireDedicated { .. }) => 5,
             CommandV1::Trouble(_) | CommandV1::Access(_) | CommandV1::Deploy(_) | CommandV1::Wall(_) => 4,
+            CommandV1::Policy(ask) if matches!(**ask, PolicyAsk::Report(_)) => 5,
             CommandV1::Policy(_) | CommandV1::CreateToken { role: Role::Witness, .. } => 4,
             CommandV1::CreateMachine { spec, .. } if spec.publish.len() > PUBLISH_MAX_OF_LEVEL_2 => {
                 spec.options.needs_level().max(3)

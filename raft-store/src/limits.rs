@@ -39,6 +39,10 @@ pub const BACK_OFF_MAX: Duration = Duration::from_secs(3600);
 pub const FEATURE_LEVEL: u32 = 5;
 /// The feature level from which on machines of a service that finish their requests do not hold up the next ones.
 pub const SET_ASIDE_LEVEL: u32 = 4;
+/// The feature level from which service tokens have generations.
+pub const TOKEN_ROTATION_LEVEL: u32 = 5;
+/// The feature level from which a new tenant gets no stored responses or late events of a deleted one with its name.
+pub const NAME_REUSE_LEVEL: u32 = 5;
 
 /// The feature level that a program of this version supports, from its major and minor numbers; none when the text is
 /// not a version.

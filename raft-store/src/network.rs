@@ -335,7 +335,11 @@ impl Server {
         if is_blind || !append.entries.iter().any(witness::is_sealed) {
             return Ok(());
         }
-        let keys = Keys::of(&self.shared.read().state);
+        let (keys, applied) = {
+            let machine = self.shared.read();
+            (Keys::of(&machine.state), machine.applied)
+        };
+        applied.into_iter().for_each(|applied| witness::skip_applied(append, applied.index));
         let opened = append.entries.iter_mut().try_for_each(|entry| keys.open(entry));
         opened.ok_or_else(|| refuse("denied", "this node cannot decrypt the commands"))
     }

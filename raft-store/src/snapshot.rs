@@ -14,7 +14,7 @@ use fabric::wire::{self, Record, WireError};
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::command::{AcmeAccount, SecretKey};
+use crate::command::{AcmeAccount, PolicyKey, SecretKey};
 use crate::state::{
     AbsenceRecord, ApiTokenRecord, AuditEntry, BillLineV1, CaRecord, CertificateRecord, ClosedUsageV1,
     DeploymentRecord, DomainRecord, FormerNodeRecord, HeirV1, IdempotencyRecord, LastBatchV1, MemberRecord, Metering,
@@ -126,7 +126,8 @@ fn bills(metering: &Metering) -> impl Iterator<Item = Vec<u8>> + '_ {
     let lines = metering.lines.iter().map(|(key, amounts)| wire::encode(&BillLineV1(key.clone(), *amounts)));
     let batches = metering.batches.iter().map(|(node, batch)| wire::encode(&LastBatchV1(*node, *batch)));
     let heirs = metering.heirs.iter().map(|(gone, heir)| wire::encode(&HeirV1(gone.clone(), heir.clone())));
-    lines.chain(batches).chain(heirs).chain(frames(metering.waiting.iter().map(|closed| &**closed)))
+    let orders = (!metering.acme_orders.0.is_empty()).then(|| wire::encode(&*metering.acme_orders));
+    lines.chain(batches).chain(heirs).chain(orders).chain(frames(metering.waiting.iter().map(|closed| &**closed)))
 }
 
 fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
@@ -190,7 +191,7 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         .chain(frames(deployments.values().map(|record| &**record)))
         .chain(frames(volume_origins.values().map(|record| &**record)))
         .chain(frames(walls.values()))
-        .chain(frames(policies.values().map(|record| &**record)))
+        .chain(extended(policies.values().map(|record| &**record)))
         .chain(bills(metering))
         .chain(frames(domains.values()))
         .chain(frames(answers.iter().map(|answer| &**answer)))
@@ -284,6 +285,7 @@ enum RecordKey {
     Service((Name, Name)),
     Tenant(Name),
     Volume(VolumeId),
+    Policy(PolicyKey),
     /// A record of a type without extensions.
     #[default]
     Other,
@@ -337,10 +339,21 @@ impl State {
             self.volumes.insert(id, volume);
             return Ok(RecordKey::Volume(id));
         }
+        if kind == (PolicyRecord::TYPE, PolicyRecord::VERSION) {
+            let policy: PolicyRecord = wire::decode(frame)?;
+            let key = policy.key.clone();
+            self.policies.insert(key.clone(), policy.into());
+            return Ok(RecordKey::Policy(key));
+        }
+        self.take_plain_record(kind, frame)
+    }
+
+    /// The part of [`State::take_record`] for types without extensions.
+    fn take_plain_record(&mut self, kind: (u16, u16), frame: &[u8]) -> Result<RecordKey, WireError> {
         take!(self, kind, frame,
             CaRecord => |r| self.cas.insert(Digest::of(&r.cert_der), r),
-            PolicyRecord => |r| self.policies.insert(r.key.clone(), r.into()),
             BillLineV1 => |r| self.metering.lines.insert(r.0, r.1),
+            crate::state::AcmeOrdersV1 => |r| self.metering.acme_orders = r.into(),
             HeirV1 => |r| self.metering.heirs.insert(r.0, r.1),
             LastBatchV1 => |r| self.metering.batches.insert(r.0, r.1),
             ClosedUsageV1 => |r| self.metering.waiting.push_back(r.into()),
@@ -377,6 +390,9 @@ impl State {
             RecordKey::Service(key) => self.services.get_mut(&key).ok_or(WireError::Body)?.extend(frame),
             RecordKey::Tenant(name) => self.tenants.get_mut(&name).ok_or(WireError::Body)?.extend(frame),
             RecordKey::Volume(id) => self.volumes.get_mut(&id).ok_or(WireError::Body)?.extend(frame),
+            RecordKey::Policy(key) => {
+                std::sync::Arc::make_mut(self.policies.get_mut(&key).ok_or(WireError::Body)?).extend(frame)
+            }
             RecordKey::Other | RecordKey::Unknown => Err(WireError::Body),
         }
     }

@@ -95,6 +95,7 @@ impl AsideDisk {
             launch: Some((tenant.clone(), name.clone(), spec.image.clone())),
             since_ms: self.since.ledger.as_millis() as u64,
             bytes: Some(self.disk.writes),
+            created_host_ms: 0,
         }
     }
 }

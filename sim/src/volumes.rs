@@ -328,7 +328,7 @@ impl Volumes for FakeVolumes {
         let kept = self.vaults.hold().kept.get(&self.me).cloned().unwrap_or_default();
         let told = |AsideVolume { volume, lying, aside }: AsideVolume| {
             let (epoch, as_of_ms) = (lying.epoch, aside.since_ms);
-            Kept { aside, volume, about: None, epoch, as_of_ms, size_bytes: 1 << 30, bytes: 1 }
+            Kept { aside, volume, about: None, epoch, as_of_ms, size_bytes: 1 << 30, bytes: 1, created_host_ms: 0 }
         };
         Ok(kept.into_values().map(told).collect())
     }

@@ -15,12 +15,13 @@ use crate::{Cluster, poll};
 
 /// If this variable is set, [`Browser::picture`] writes into `docs/console/`.
 const WRITE: &str = "SMARTNODE_WRITE_SCREENS";
-/// Hosts of a cluster need root, for which Chromium has no sandbox. It resolves no name, and asks nobody by itself.
+/// Hosts of a cluster need root, for which Chromium has no sandbox. It resolves only `wiki.test`, to loopback, and asks nobody by itself.
 const FLAGS: &str = "--headless --no-sandbox --disable-gpu --disable-quic --no-first-run --no-proxy-server \
     --disable-background-networking --disable-component-update --disable-sync --disable-crash-reporter \
-    --disable-dev-shm-usage --host-resolver-rules='MAP * ~NOTFOUND, EXCLUDE 127.0.0.1' --remote-debugging-pipe";
+    --disable-dev-shm-usage --remote-debugging-pipe \
+    --host-resolver-rules='MAP wiki.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1'";
 
-/// A browser with one page.
+/// A browser. Its methods act on the current tab.
 pub struct Browser {
     program: RefCell<(Child, BufReader<ChildStdout>)>,
     calls: Cell<u64>,
@@ -37,10 +38,11 @@ fn fault(event: &Value) -> Option<String> {
             params["type"] != "Fetch" && params["canceled"] != true && params["blockedReason"].is_null()
         }
         "Log.entryAdded" => params["entry"]["source"] == "security",
-        "Network.requestWillBeSent" => params["request"]["url"]
-            .as_str()?
-            .split_once("://")
-            .is_some_and(|(scheme, rest)| scheme != "file" && !rest.starts_with("127.0.0.1:")),
+        "Network.requestWillBeSent" => {
+            params["request"]["url"].as_str()?.split_once("://").is_some_and(|(scheme, rest)| {
+                scheme != "file" && !rest.starts_with("127.0.0.1:") && !rest.starts_with("wiki.test/")
+            })
+        }
         _ => false,
     };
     is_fault.then(|| params.to_string())
@@ -62,14 +64,27 @@ impl Browser {
         let answers = BufReader::new(child.stdout.take().expect("a pipe"));
         let mut browser =
             Browser { program: (child, answers).into(), calls: 0.into(), session: None, faults: RefCell::default() };
-        let page = browser.call("Target.createTarget", json!({ "url": "about:blank" }));
-        let attached = browser.call("Target.attachToTarget", json!({ "targetId": page["targetId"], "flatten": true }));
-        browser.session = Some(attached["sessionId"].clone());
-        for domain in ["Runtime", "Log", "Page", "Network"] {
-            browser.call(&format!("{domain}.enable"), json!({}));
-        }
-        browser.resize(1_280, 800);
+        browser.new_tab();
         browser
+    }
+
+    /// Opens a tab, makes it the current one, and returns its handle.
+    pub fn new_tab(&mut self) -> Value {
+        self.session = None;
+        let page = self.call("Target.createTarget", json!({ "url": "about:blank" }));
+        let attached = self.call("Target.attachToTarget", json!({ "targetId": page["targetId"], "flatten": true }));
+        self.session = Some(attached["sessionId"].clone());
+        for domain in ["Runtime", "Log", "Page", "Network"] {
+            self.call(&format!("{domain}.enable"), json!({}));
+        }
+        self.resize(1_280, 800);
+        attached["sessionId"].clone()
+    }
+
+    /// Makes a tab the current one.
+    pub fn switch_to(&mut self, tab: &Value) {
+        self.session = Some(tab.clone());
+        self.call("Page.bringToFront", json!({}));
     }
 
     /// The result of a method of the protocol; null if it has failed, as while a page is being left.

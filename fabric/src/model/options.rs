@@ -228,6 +228,12 @@ pub struct MachineOptions {
     /// A virtual machine sees the processor of its host instead of a model that all hosts have.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub host_cpu: bool,
+    /// CPU model of a virtual machine: `x86-64-v2` (the default) or `x86-64-v3`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cpu_model: String,
+    /// The guest is Windows, and gets Hyper-V enlightenments under KVM.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub windows: bool,
     /// A virtual machine has SATA disks and Intel cards, for systems without drivers for virtio.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub no_virtio: bool,
@@ -261,6 +267,7 @@ impl MachineOptions {
         match self {
             _ if *self == MachineOptions::default() => 1,
             _ if *self == known_first => 2,
+            _ if !self.cpu_model.is_empty() || self.windows => 5,
             _ if self.has_subpaths() => 5,
             _ if self.has_own_volumes() || self.engine || self.is_vm() => 4,
             _ if !self.hostname.is_empty() || !self.unset_env.is_empty() || has_many_bytes(&self.files) => 4,

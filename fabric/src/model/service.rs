@@ -177,6 +177,13 @@ pub struct ServiceOptions {
     /// these fields only when the file says something else.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compose_sum: Option<u32>,
+    /// The tenant of the token that last changed the service; none for an operator. New machines are subject to that
+    /// client's limits. Only the record has this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub requested_by: Option<super::Name>,
+    /// The ledger index at which the service's token was issued. Only records have it, so rollbacks do not restore it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_generation: Option<u64>,
     /// Fields of later versions of the program.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
@@ -228,6 +235,8 @@ pub enum ServiceChangeV1 {
     Resume,
     /// Run the job once, now.
     Run,
+    /// Revoke the service's token and issue a new one.
+    RotateToken,
 }
 /// Current version of a change of a service.
 pub type ServiceChange = ServiceChangeV1;

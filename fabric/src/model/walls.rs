@@ -181,17 +181,20 @@ pub struct Fence {
     pub closed: Vec<Subnet>,
     /// Ranges that an operator has opened, whether they are among those or not.
     pub opened: Vec<Subnet>,
+    /// Addresses that stay closed even within an opened range.
+    pub forbidden: Vec<IpAddr>,
 }
 
 impl Fence {
     /// Closes the private ranges and the operator's `own` ones.
     pub fn new(own: impl IntoIterator<Item = Subnet>, opened: Vec<Subnet>) -> Self {
-        Fence { closed: PRIVATE.iter().filter_map(|range| range.parse().ok()).chain(own).collect(), opened }
+        let closed = PRIVATE.iter().filter_map(|range| range.parse().ok()).chain(own).collect();
+        Fence { closed, opened, forbidden: Vec::new() }
     }
 
     /// The same with nothing open but what was opened.
     pub fn all_closed(&self) -> Self {
-        Fence::new(["0.0.0.0/0", "::/0"].iter().filter_map(|all| all.parse().ok()), self.opened.clone())
+        Fence { closed: ["0.0.0.0/0", "::/0"].iter().filter_map(|all| all.parse().ok()).collect(), ..self.clone() }
     }
 
     /// Whether an address is open.
@@ -204,7 +207,7 @@ impl Fence {
             address => address,
         };
         let is_in = |ranges: &[Subnet]| ranges.iter().any(|range| range.contains(address));
-        is_in(&self.opened) || !is_in(&self.closed)
+        !self.forbidden.contains(&address) && (is_in(&self.opened) || !is_in(&self.closed))
     }
 }
 

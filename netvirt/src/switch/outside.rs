@@ -87,7 +87,7 @@ impl Way {
             // A packet that is larger than the burst would never pass.
             rules.push(format!("{side} \"out\" limit rate over {rate} bytes/second burst 131072 bytes drop"));
         }
-        let Fence { closed, opened } = self.reach.clone().map(|reach| Fence::new(own, reach)).unwrap_or_default();
+        let Fence { closed, opened, .. } = self.reach.clone().map(|reach| Fence::new(own, reach)).unwrap_or_default();
         for (range, verdict) in
             opened.iter().map(|range| (range, "accept")).chain(closed.iter().map(|range| (range, refuse)))
         {

@@ -6,12 +6,14 @@
 //! backend.
 
 mod access;
+mod ca;
 mod deployments;
 mod history;
 mod images;
 mod kept;
 mod logins;
 mod networks;
+mod node_admin;
 mod reports;
 mod secrets;
 mod settings;
@@ -33,12 +35,14 @@ use super::types::{
 };
 
 pub use access::*;
+pub use ca::*;
 pub use deployments::*;
 pub use history::*;
 pub use images::*;
 pub use kept::*;
 pub use logins::*;
 pub use networks::*;
+pub use node_admin::*;
 pub use reports::*;
 pub use secrets::*;
 pub use settings::*;
@@ -271,6 +275,7 @@ pub trait Backend:
     AccessBackend
     + BackupBackend
     + ClusterBackend
+    + DenialBackend
     + DeploymentBackend
     + DiskBackend
     + DoorBackend
@@ -281,8 +286,10 @@ pub trait Backend:
     + LoginBackend
     + MachineBackend
     + NetworkBackend
+    + NodeAdminBackend
     + OperationBackend
     + ReachBackend
+    + CaBackend
     + SecretBackend
     + ServiceBackend
     + SettingBackend

@@ -291,6 +291,7 @@ fn option_bounds() -> Vec<(&'static str, Value)> {
         ("MachineSpec.cap_add", list()),
         ("MachineSpec.cap_drop", list()),
         ("MachineSpec.cloud_init", json!({ "maxLength": 32 << 10 })),
+        ("MachineSpec.cpu_model", json!({ "pattern": "^(x86-64-v[23])?$" })),
         ("MachineSpec.devices", list()),
         ("MachineSpec.domains", list()),
         ("MachineSpec.entrypoint", json!({ "maxItems": COMMAND_ARGS_MAX })),

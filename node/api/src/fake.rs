@@ -2,10 +2,12 @@
 #![allow(missing_docs, reason = "for tests alone")]
 
 pub mod access;
+mod ca;
 mod deployments;
 mod history;
 pub mod images;
 mod kept;
+mod node_admin;
 mod reach;
 mod reports;
 mod secrets;
@@ -619,6 +621,8 @@ impl ClusterBackend for Fake {
             free: Capacity::default(),
             machines: 0,
             last_copies: vec![],
+            dedicated_to: None,
+            removal_warning: None,
         }))
     }
     async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>> {

@@ -4,9 +4,11 @@
 //! with `From`), `failure` the only mapping of refusals to statuses and exit codes, `frames` the framing of `exec`.
 //! Nothing here reads the ledger, gossip or a machine, and nothing here decides.
 
+mod anonymous;
 mod attempts;
 pub mod backend;
 pub mod client;
+mod denials;
 #[cfg(test)]
 mod description;
 pub mod direct;

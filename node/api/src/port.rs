@@ -130,6 +130,7 @@ impl AdminPort {
             of_tenants: Shares::new(API_TENANT_REQUESTS_MAX, API_TENANT_REQUESTS_MAX),
             pace: fabric::shares::Pace::new(API_BURST, API_BURST),
             bulk: Shares::new(API_BULK_REQUESTS_MAX, API_BULK_REQUESTS_MAX),
+            anonymous: Default::default(),
             wrong: WrongTokens::default().into(),
         });
         let port =

@@ -12,11 +12,16 @@ use super::types::{Operation, Problem};
 /// The content type of a problem.
 pub const PROBLEM_JSON: &str = "application/problem+json";
 
+/// A response extension with the code of a failure, for the audit of denied requests.
+#[derive(Clone)]
+pub struct ErrorCode(pub String);
+
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         let problem = Problem::from(&self);
         let status = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = (status, Json(problem)).into_response();
+        response.extensions_mut().insert(ErrorCode(self.refusal.code.clone()));
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
         if self.class == Class::Unauthenticated {

@@ -4,7 +4,7 @@ use axum::Router;
 use axum::routing::MethodRouter;
 
 use super::handlers::{
-    Shared, access, apps, backup, chunks, cluster, disks, doors, history, images, kept, kv, logins, logs, machines,
+    Shared, access, apps, backup, ca, chunks, cluster, disks, doors, history, images, kept, kv, logins, logs, machines,
     networks, nodes, projects, reach, secrets, service, sessions, sinks, streams, tenants, terminals, usage, volumes,
     walls,
 };
@@ -40,6 +40,7 @@ routes! {
     "/v1/api-tokens" => get(access::list_tokens), post(access::create_token);
     "/v1/api-tokens/{id}" => delete(access::revoke_token);
     "/v1/audit" => get(walls::audit);
+    "/v1/audit/denied" => get(walls::denied);
     "/v1/backup" => post(backup::backup), put(backup::schedule), get(backup::scheduled);
     "/v1/balance" => post(nodes::balance), put(nodes::balance_after);
     "/v1/disks" => get(disks::list);
@@ -54,15 +55,19 @@ routes! {
     "/v1/login/begin" => post(logins::begin);
     "/v1/login/finish" => post(logins::finish);
     "/v1/nodes" => get(nodes::list);
-    "/v1/nodes/{node}" => get(nodes::inspect), delete(nodes::remove);
+    "/v1/nodes/{node}" => get(nodes::inspect), patch(nodes::update), delete(nodes::remove);
     "/v1/nodes/{node}/cordon" => post(nodes::cordon);
     "/v1/nodes/{node}/drain" => post(nodes::drain);
     "/v1/nodes/{node}/history" => get(history::of_node);
     "/v1/nodes/{node}/tenant" => put(walls::dedicate);
     "/v1/nodes/{node}/uncordon" => post(nodes::uncordon);
+    "/v1/relocate" => post(nodes::relocate);
     "/v1/operations" => get(cluster::list_operations);
     "/v1/operations/{id}" => get(cluster::operation), delete(cluster::cancel_operation);
     "/v1/prices" => put(usage::set_prices);
+    "/v1/ca" => get(ca::ca_status);
+    "/v1/ca/retire" => post(ca::retire_ca);
+    "/v1/ca/rotate" => post(ca::rotate_ca);
     "/v1/secrets/rotate" => post(secrets::rotate);
     "/v1/self/leave" => post(cluster::leave);
     "/v1/self/recover" => post(backup::recover);
@@ -139,6 +144,7 @@ routes! {
     "/v1/tenants/{tenant}/services/{name}/history" => get(history::of_service);
     "/v1/tenants/{tenant}/services/{name}/logs" => get(streams::service_logs);
     "/v1/tenants/{tenant}/services/{name}/resume" => post(service::resume);
+    "/v1/tenants/{tenant}/services/{name}/rotate-token" => post(service::rotate_token);
     "/v1/tenants/{tenant}/services/{name}/rollback" => post(service::roll_back);
     "/v1/tenants/{tenant}/services/{name}/run" => post(service::run);
     "/v1/tenants/{tenant}/volumes" => get(volumes::list), post(volumes::create);

@@ -95,6 +95,8 @@ impl ClusterBackend for NodeBackend {
             uses_left: new.uses,
             created_ms: now_ms,
         });
+        // A CA rotation may have started before the write.
+        let token = JoinToken { ca: self.newest_ca()?, ..token };
         Ok(MadeToken { view, token: token.to_string(), peers: self.join_peers() })
     }
 

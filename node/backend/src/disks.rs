@@ -22,6 +22,7 @@ use smartnode_member::liveness::liveness;
 use smartnode_runtime::KeptDisk;
 
 use super::NodeBackend;
+use super::orphans::Orphan;
 
 /// Time-out for the nodes' answers to a request for all disks.
 const DEADLINE: Duration = Duration::from_secs(1);
@@ -56,6 +57,15 @@ impl NodeBackend {
             }
             _ => false,
         });
+        if caller.rights != Rights::Operator {
+            let orphans = found.iter().filter_map(|DiskOnNode { node, kept }| {
+                let exists = self.cluster.ledger.read(|state| state.machines.get(&kept.machine).is_some());
+                Some(Orphan { node: *node, id: kept.id.clone(), tenant: self.tenant_of(kept).filter(|_| !exists)? })
+            });
+            let orphans = orphans.collect();
+            let foreign = self.foreign_orphans(orphans).await;
+            found.retain(|found| !foreign.contains(&found.kept.id));
+        }
         (found, silent)
     }
 
@@ -162,6 +172,7 @@ impl DiskBackend for NodeBackend {
             return Ok(view);
         }
         let DiskOnNode { node, kept } = self.find_disk(&write.caller, id).await?;
+        self.turn_to_write(&write.caller).await?;
         let (record, actor) = (self.heir(&kept, to)?, self.actor(&write.caller)?);
         let (context, tenant, name) = (self.context.clone(), record.tenant.clone(), record.name.clone());
         self.begin((write, request), ("restore", Some(&tenant), name.as_str()), move |progress| async move {

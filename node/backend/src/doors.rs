@@ -37,7 +37,7 @@ fn domains(state: &State, tenant: &Name, is_ready: impl Fn(&MachineOnNode) -> bo
         certificate: state.certificate_for(tenant, host).map(|record| shown(record)),
         domain: host.to_owned(),
         machines: Vec::new(),
-        login: state.policy(raft_store::command::PolicyKind::Door, Some(tenant), host).is_some(),
+        login: state.domain_login(tenant, host).is_some(),
         requests_per_second: None,
     };
     for machine in state.machines_with_domains().filter(|machine| machine.tenant == *tenant) {
@@ -124,6 +124,7 @@ impl DoorBackend for NodeBackend {
         domain: &str,
         given: GiveCertificate,
     ) -> Result<Certificate> {
+        self.check_certificate_tenant(&write.caller, tenant, domain)?;
         let GiveCertificate { chain, key } = given;
         let read = certificates::Certificate::read(&chain, &key).map_err(|error| {
             Failure::new("invalid", format!("this certificate cannot be used: {}", with_causes(&error)))

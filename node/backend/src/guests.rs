@@ -9,6 +9,7 @@ use fabric::rpc::Kind;
 use fabric::transport::{Class, Stream, StreamRequest};
 use netvirt::proxy::{self, Patience};
 use smartnode_api::backend::Backend;
+use smartnode_api::failure::Failure;
 use smartnode_api::inside::{self, Knows};
 use smartnode_machines::secrets;
 use smartnode_machines::tokens::service_of;
@@ -31,11 +32,14 @@ async fn serve<S>(backend: &NodeBackend, tenant: Vec<u8>, stream: S)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let ledger = backend.cluster.ledger.clone();
+    let node = backend.clone();
     let backend: Arc<dyn Backend> = Arc::new(backend.clone());
     let knows: Knows = Box::new(move |token| {
+        if !node.can_verify_tokens() {
+            return Err(Failure::new("no-leader", "cannot verify the token: this node has no contact with the leader"));
+        }
         let is_at_home = tenant.is_empty() || token.split('.').next().is_some_and(|own| own.as_bytes() == tenant);
-        Ok(ledger.read(|state| service_of(state, if is_at_home { token } else { "" }))?)
+        Ok(node.cluster.ledger.read(|state| service_of(state, if is_at_home { token } else { "" }))?)
     });
     inside::serve(backend, knows, stream).await;
 }
@@ -58,8 +62,10 @@ async fn lead(cluster: &Cluster, tenant: &str) -> Option<Stream> {
 async fn welcome(backend: NodeBackend, guest: Guest) {
     // The connection counts against the limit of its network until it is served.
     let (stream, _place) = (guest.stream, guest.place);
-    let led =
-        if secrets::check_key(&backend.cluster).is_ok() { None } else { lead(&backend.cluster, &guest.tenant).await };
+    // A node outside Raft may have a copy of the ledger from before a revocation.
+    let is_current = backend.cluster.ledger.state_age().is_some_and(|age| age <= crate::COPY_AGE);
+    let serves_here = is_current && secrets::check_key(&backend.cluster).is_ok();
+    let led = if serves_here { None } else { lead(&backend.cluster, &guest.tenant).await };
     match led {
         // An error is no failure here: either end may break the connection at any time.
         Some(there) => drop(proxy::join(stream, there, Patience::DEFAULT).await),

@@ -123,7 +123,6 @@ impl Merge {
 pub fn told(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<EventView> {
     // Details follow the result, after a colon.
     let (result, more) = entry.result.split_once(": ").unwrap_or((entry.result.as_str(), ""));
-    // A machine that finds no node, or waits for its disk, is an event. Other refusals are not.
     let waits = match entry.verb.as_str() {
         "place" => [codes::CAPACITY, codes::NO_NODE].contains(&result),
         "takeover" => result == DISK_AWAY,
@@ -185,7 +184,8 @@ pub fn told(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<Ev
         stamp_ms: entry.at_ms,
         kind: kind.to_owned(),
         tenant: entry.tenant.clone(),
-        subject: entry.about.clone(),
+        // The audit entry of a dedication names the tenants after the node.
+        subject: about.split_once(' ').filter(|_| kind == "dedicate-node").map_or(about, |(node, _)| node).to_owned(),
         actor: Some(entry.subject.clone()),
         message,
     })

@@ -221,6 +221,7 @@ impl NodeBackend {
         {
             return Ok(());
         }
+        let tenant_created_ms = self.made_ms(&tenant);
         let mut details = self.hosting.images.pull(&tenant, pull, tell).await?;
         if let Some(known) = known
             && self.is_made_of_the_same(known.digest, &details).await
@@ -228,6 +229,11 @@ impl NodeBackend {
             // The registry has a new index, but the same manifest for this platform. The old digest stays, so that
             // machines have no reason to restart.
             details.digest = known.digest;
+        }
+        // Another customer may have taken the tenant's name during a long download.
+        self.cluster.ledger.linearizable().await?;
+        if tenant_created_ms != 0 && self.made_ms(&tenant) != tenant_created_ms {
+            return Err(Refusal::new("not-found", format!("tenant {tenant} was deleted during the pull")));
         }
         let command = named(tenant, name, &details);
         let applied = self.cluster.ledger.write(actor, None, command).await?;
@@ -376,6 +382,7 @@ impl ImageBackend for NodeBackend {
         let subject = reference.familiar();
         let own = Some(self.images_used_by(tenant));
         let pull = Pull { reference, credentials: credentials(asked.login), platform, reach, own };
+        self.turn_to_write(&write.caller).await?;
         let wanted = PullJob { actor, tenant: tenant.clone(), name: name.clone(), pull };
         let backend = self.clone();
         self.begin((write, request), ("pull", Some(tenant), subject.as_str()), |progress| {

@@ -29,6 +29,7 @@ use smartnode_machines::volumes::leaving;
 use smartnode_member::liveness::liveness;
 use smartnode_storage::volumes::Kept;
 
+use super::orphans::Orphan;
 use super::{NodeBackend, views};
 
 /// Time-out for the nodes' answers to a request for all kept contents.
@@ -72,6 +73,17 @@ impl NodeBackend {
             }
             _ => false,
         });
+        if caller.rights != Rights::Operator {
+            let orphans = found.iter().filter_map(|found| {
+                let is_live = |state: &State| state.volumes.get(&found.kept.volume).is_some_and(|it| !it.deleted);
+                let exists = self.cluster.ledger.read(is_live);
+                let (tenant, _) = self.whose(&found.kept).filter(|_| !exists)?;
+                Some(Orphan { node: found.node, id: found.id(), tenant })
+            });
+            let orphans = orphans.collect();
+            let foreign = self.foreign_orphans(orphans).await;
+            found.retain(|found| !foreign.contains(&found.id()));
+        }
         (found, silent)
     }
 
@@ -301,6 +313,7 @@ impl KeptBackend for NodeBackend {
         }
         let found = self.one_kept(&write.caller, id).await?;
         let (tenant, name) = self.owner_to_be(&found, to)?;
+        self.turn_to_write(&write.caller).await?;
         let actor = self.actor(&write.caller)?;
         let deleted = if to.is_none() { self.deleted_record(&write.caller, &found).await? } else { None };
         let origin = Origin { id: found.kept.volume, deleted };

@@ -7,9 +7,11 @@ mod access;
 pub mod audit;
 pub mod backup;
 mod backups;
+mod ca;
 pub mod chunks;
 mod cluster;
 mod default_network;
+pub mod denials;
 mod deployments;
 mod disks;
 pub mod domains;
@@ -29,8 +31,11 @@ mod logins;
 mod logs;
 mod machines;
 mod networks;
+mod node_admin;
 pub mod orders;
+mod orphans;
 mod policies;
+mod protections;
 mod reach;
 mod recovery;
 mod repair;
@@ -94,11 +99,14 @@ pub struct NodeBackend {
     turn: Option<(DeploymentKey, Turn)>,
     /// The rate of writes by tenant.
     writes: Arc<Pace<Name>>,
+    /// The rate of requests with service tokens, by tenant.
+    service_requests: Arc<Pace<Name>>,
     uploaded: Arc<chunks::Uploaded>,
     post: Arc<dyn Post>,
     /// Apart from that of front doors, whose visitors must not keep people from the admin port.
     oidc: Arc<smartnode_outward::oidc::Oidc>,
     usage: Arc<Mutex<UsageMeter>>,
+    denials: Arc<Mutex<denials::DenialLog>>,
 }
 
 fabric::declare_send_sync!(NodeBackend);
@@ -114,6 +122,7 @@ impl NodeBackend {
         let (cluster, hosting) = (context.cluster.clone(), context.hosting.clone());
         let (writes, token, uploaded) = (Arc::new(Pace::new(WRITE_BURST, WRITE_BURST)), Arc::default(), Arc::default());
         NodeBackend {
+            denials: Arc::new(denials::load(&*context.seams.disk)),
             cluster,
             hosting,
             context,
@@ -122,6 +131,7 @@ impl NodeBackend {
             token,
             turn: None,
             writes,
+            service_requests: Arc::new(Pace::new(smartnode_api::limits::API_BURST, smartnode_api::limits::API_BURST)),
             uploaded,
             post,
             oidc: Arc::default(),

@@ -100,6 +100,7 @@ impl NodeBackend {
 #[async_trait]
 impl MachineBackend for NodeBackend {
     async fn create_machine(&self, write: &Write, tenant: &Name, new: NewMachine) -> Result<MachineView> {
+        self.check_protections(tenant, None, &new.spec)?;
         let command = Command::CreateMachine {
             id: MachineId(draw(&*self.context.seams.entropy)),
             tenant: tenant.clone(),
@@ -208,6 +209,7 @@ impl MachineBackend for NodeBackend {
             super::guest_image::check_new_image("machine", name.as_str(), &record.spec, &spec)?;
         }
         let revision = write.if_revision.unwrap_or(record.revision);
+        self.check_protections(tenant, Some(&record.spec), &spec)?;
         let wanted = self.with_default_network(write, tenant, &spec).await?;
         let update = Box::new(MachineUpdate { spec: wanted, restart, pull, keep_disk });
         let outcome = self.write(write, Command::UpdateMachine { machine: record.id, update, revision }).await?;

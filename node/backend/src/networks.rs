@@ -218,6 +218,9 @@ impl NetworkBackend for NodeBackend {
         rules: Vec<FirewallRule>,
     ) -> Result<MachineView> {
         let record = self.record(tenant, name)?;
+        let mut spec = record.spec.clone();
+        spec.firewall.clone_from(&rules);
+        self.check_protections(tenant, Some(&record.spec), &spec)?;
         let command = Command::SetMachineFirewall { machine: record.id, rules, expected_revision: write.if_revision };
         let outcome = self.write(write, command).await?;
         // Firewall rules are only in the ledger, so the owner is not asked.

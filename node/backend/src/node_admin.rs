@@ -55,7 +55,7 @@ impl NodeAdminBackend for NodeBackend {
             let selected = state.nodes.keys().copied().filter(|node| only.as_ref().is_none_or(|only| only.id == *node));
             selected.filter(|node| state.describe_misplaced(*node).is_some()).collect()
         });
-        let subject = only.map_or_else(|| self.cluster.name.clone(), |node| node.name);
+        let subject = only.map_or_else(|| "cluster".parse().expect("a valid name"), |node| node.name);
         if write.dry_run {
             let (mut taken, mut moves, mut volumes) = (Default::default(), Vec::new(), Vec::new());
             for node in nodes {

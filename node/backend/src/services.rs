@@ -44,7 +44,8 @@ impl NodeBackend {
     fn exceeded_limit(&self, write: &Write, service: &ServiceRecord) -> Option<String> {
         let token = self.actor(&write.caller).ok().filter(|_| service.spec.job.is_none())?.tenant;
         let wanted = [(service.name.clone(), ServiceSpec { replicas: service.replicas(), ..service.spec.clone() })];
-        let checked = self.cluster.ledger.read(|state| state.check_demand(&service.tenant, token.as_ref(), &wanted, &[]));
+        let checked =
+            self.cluster.ledger.read(|state| state.check_demand(&service.tenant, token.as_ref(), &wanted, &[]));
         checked.err().map(|refusal| refusal.message)
     }
 

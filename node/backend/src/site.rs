@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fabric::codes;
 use fabric::ids::Digest;
-use fabric::model::Name;
+use fabric::model::{Name, ServiceSpec};
 use fabric::seams::draw;
 use raft_store::command::{Command, OriginChange, SetOrigin, VolumeCommand};
 use raft_store::state::step_name;
@@ -124,6 +124,12 @@ impl Site for NodeSite<'_> {
 
     fn nodes(&self) -> usize {
         self.backend.cluster.ledger.read(|state| state.nodes.len())
+    }
+
+    fn exceeded_limit(&self, services: &[(Name, ServiceSpec)], removed: &[Name]) -> Option<String> {
+        let token = self.backend.actor(&self.caller).ok()?.tenant;
+        let state = self.backend.cluster.ledger.read(Clone::clone);
+        state.check_demand(&self.tenant, token.as_ref(), services, removed).err().map(|refusal| refusal.message)
     }
 
     async fn ask(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes> {
@@ -256,6 +262,9 @@ impl Site for NodeSite<'_> {
     async fn pack(&self, image: &str, files: &[ImageFile], with_program: bool) -> Result<Option<String>> {
         let mut given = Vec::new();
         for ImageFile { path, mode, chunks } in files {
+            if path.len() > smartnode_storage::tree::limits::PATH_BYTES_MAX {
+                return Err(Failure::invalid("command", format!("{} bytes", path.len()), "a path of up to 4096 bytes"));
+            }
             if !path.starts_with('/') || path[1..].split('/').any(|part| matches!(part, "" | "." | "..")) {
                 return Err(Failure::invalid("command", path, "an absolute path behind --packed"));
             }

@@ -62,7 +62,20 @@ pub fn node(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -> Nod
     let pressure = cluster.gossip.supplements().pressure(record.id);
     let host = cluster.gossip.supplements().host(record.id).cloned().unwrap_or_default();
     let is_witness = ledger.witnesses.contains(&record.id) || cluster.ledger.read(|state| state.is_witness(record.id));
-    NodeView { record, liveness, liveness_since_ms, state, pressure, host, is_witness, free, machines, last_copies }
+    NodeView {
+        dedicated_to: cluster.ledger.read(|state| state.dedicated_to(record.id).cloned()),
+        removal_warning: cluster.ledger.read(|state| state.last_dedicated_warning(record.id)),
+        record,
+        liveness,
+        liveness_since_ms,
+        state,
+        pressure,
+        host,
+        is_witness,
+        free,
+        machines,
+        last_copies,
+    }
 }
 
 fn name_of(state: &State, node: NodeId) -> Name {

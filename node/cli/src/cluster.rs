@@ -269,6 +269,7 @@ pub async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> {
     let status: Status = session.client.get("/v1/status").await?;
     let is_last = is_last(&status);
     let node: Answer<Node> = session.client.get(&format!("/v1/nodes/{}", segment(&status.node))).await?;
+    crate::node::warn_of_removal(session, &node.item);
     let last = node.item.last_copies;
     crate::kept::tell_of_node(session, &node.item.name).await;
     session.confirm(&farewell(is_last, status.machines.total, &last, &args))?;

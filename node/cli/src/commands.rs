@@ -96,6 +96,9 @@ pub enum Command {
     /// Manage the tokens that admit nodes, and those that let people and programs in
     #[command(subcommand)]
     Token(TokenCommand),
+    /// Rotate the cluster's certificate authority
+    #[command(subcommand)]
+    Ca(super::ca::CaCommand),
     /// Create a machine of an image and start it, as docker run does
     Run(Box<RunArgs>),
     /// Run a program in a machine

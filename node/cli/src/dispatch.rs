@@ -115,6 +115,7 @@ pub fn is_known_by_key(command: &Command) -> bool {
             !matches!(command, List(_) | Inspect { .. } | Trace(_))
         }
         Command::Service(command) => command.is_known_by_key(),
+        Command::Ca(command) => !matches!(command, super::ca::CaCommand::Status { .. }),
         Command::Secret(command) => command.is_known_by_key(),
         Command::Volume(command) => !command.only_reads(),
         Command::Snapshot(command) => !command.only_reads(),
@@ -144,6 +145,9 @@ pub fn here<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, Cli
 /// Runs a command that talks to a node.
 pub async fn client(mut session: Session, command: Command) -> Result<u8, CliError> {
     let session = &mut session;
+    if matches!(command, Command::Stop(_) | Command::Leave(_) | Command::Recover(_)) {
+        super::context::require_single_address(&session.global)?;
+    }
     match command {
         Command::Status(status) => cluster::status(session, status).await,
         Command::Ui(args) => super::ui::run(session, args).await,
@@ -181,6 +185,7 @@ pub async fn client(mut session: Session, command: Command) -> Result<u8, CliErr
         Command::Domain(command) => super::domain::run(session, command).await,
         Command::Certificate(certificate) => door::certificate(session, certificate).await,
         Command::Network(network) => network::run(session, network).await,
+        Command::Ca(command) => super::ca::run(session, command).await,
         Command::Secret(secret) => secret::run(session, secret).await,
         Command::Volume(volume) => volume::run(session, volume).await,
         Command::Snapshot(snapshot) => volume::snapshot(session, snapshot).await,

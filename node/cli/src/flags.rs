@@ -39,9 +39,12 @@ pub struct Global {
     /// Use the cluster to which `context login` has given this name, or that ~/.config/smartnode/contexts.toml defines under it
     #[arg(long, global = true, env = "SMARTNODE_CONTEXT", value_name = "NAME")]
     pub context: Option<String>,
-    /// Address of the admin port: unix:PATH, http://HOST:PORT or https://HOST:PORT [default: this node's socket]
+    /// Address of the admin port: unix:PATH, http://HOST:PORT or https://HOST:PORT[/PATH] [default: this node's socket]
     #[arg(long, global = true, env = "SMARTNODE_ADMIN", value_name = "URL")]
     pub admin: Option<Address>,
+    /// The context's other addresses.
+    #[arg(skip)]
+    pub fallbacks: Vec<Address>,
     /// File with the API token; - reads standard input [default: admin.token in the data directory, if needed]
     #[arg(long, global = true, env = "SMARTNODE_TOKEN_FILE", value_name = "PATH", value_parser = text::path())]
     pub token_file: Option<PathBuf>,

@@ -10,6 +10,7 @@
 mod app;
 mod audit;
 mod backup;
+mod ca;
 mod changes;
 mod cluster;
 mod commands;

@@ -1,11 +1,12 @@
 //! Data on stdout: a table, JSON, YAML, or names.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
 use fabric::seams::{Clock, real::KernelClock};
 use serde::Serialize;
 use smartnode_api::types::List;
 use smartnode_settings::error::{CliError, Exit};
+use smartnode_settings::escape;
 
 use super::flags::Output;
 
@@ -27,7 +28,7 @@ pub fn now_ms() -> u64 {
     KernelClock.wall().as_millis() as u64
 }
 
-/// Writes text to stdout.
+/// Writes text to stdout. On a terminal, control characters are escaped.
 ///
 /// # Errors
 /// When stdout fails. A reader that has closed the pipe is no error.
@@ -40,10 +41,24 @@ pub fn print(text: &str) -> Result<(), CliError> {
 /// # Errors
 /// As for [`print`].
 pub fn is_read(text: &str) -> Result<bool, CliError> {
-    is_taken(anstream::stdout().lock(), text)
+    let out = anstream::stdout().lock();
+    if out.is_terminal() { is_taken(out, escape::coloured(text)) } else { is_taken(out, text) }
 }
 
-/// Like [`is_read`], for any output stream.
+/// Like [`is_read`], for a machine's output: files and pipes receive it unchanged.
+///
+/// # Errors
+/// As for [`print`].
+pub fn write_log(out: impl Write + IsTerminal, text: &str) -> Result<bool, CliError> {
+    if out.is_terminal() { is_taken(out, escape::coloured(text)) } else { is_taken(out, text) }
+}
+
+/// Writes a line to stderr, with control characters escaped.
+pub fn diagnostic(text: &str) {
+    let _ = writeln!(anstream::stderr(), "{}", escape::plain(text));
+}
+
+/// Like [`is_read`], for any output stream, and without escaping.
 ///
 /// # Errors
 /// As for [`print`].

@@ -29,7 +29,7 @@ impl Progress {
 
     /// Shows the present state.
     pub fn say(&self, words: &str) {
-        let words = words.strip_prefix("not yet: ").unwrap_or(words);
+        let words = &smartnode_settings::escape::plain(words.strip_prefix("not yet: ").unwrap_or(words));
         let last = self.last.replace(words.to_owned());
         match &self.bar {
             Some(bar) => bar.set_message(words.to_owned()),

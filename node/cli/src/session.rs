@@ -87,7 +87,8 @@ pub fn is_used(data_dir: &Path) -> bool {
 /// # Errors
 /// When there are none.
 pub fn named_cas(path: &Path) -> Result<Trust, CliError> {
-    const HINT: &str = "copy ca.pem from the data directory of one of the cluster's nodes, and pass it with --ca";
+    const HINT: &str = "copy ca.pem from a node's data directory, and pass it with --ca; \
+                        for a reverse proxy, use --ca system, and SSL_CERT_FILE for a company CA";
     let text = text::read(path, CA_FILE_BYTES_MAX).map_err(|error| {
         CliError::new(Exit::Usage, format!("cannot read the cluster's CA in {}: {error}", path.display())).hint(HINT)
     })?;
@@ -132,19 +133,23 @@ impl Session {
         let mut client = match &address {
             Address::Tls(_) => match &global.ca {
                 Some(ca) if ca.as_os_str() == CAS_OF_THIS_HOST => Client::new(address, token).trusting_this_host()?,
-                Some(ca) => Client::new(address, token).trusting(named_cas(ca)?),
+                Some(ca) => {
+                    let path = ca.clone();
+                    let save = move |cas: &Trust| super::context::saved::update_ca(&path, &cas.to_pem());
+                    Client::new(address, token).trusting_with(named_cas(ca)?, Box::new(save))
+                }
                 None => Client::new(address, token).trusting(named_cas(&data_dir.join(CA_FILE))?),
             },
             _ => Client::new(address, token),
         };
         client.idempotency_key.clone_from(&global.idempotency_key);
-        Ok(Session { client, global, own_data })
+        Ok(Session { client: client.with_fallbacks(global.fallbacks.clone()), global, own_data })
     }
 
     /// Prints a message to stderr, unless `--quiet` was given.
     pub fn say(&self, words: &str) {
         if !self.global.quiet {
-            let _ = writeln!(anstream::stderr(), "{words}");
+            output::diagnostic(words);
         }
     }
 
@@ -268,7 +273,7 @@ impl Session {
     /// As for [`Session::confirm`].
     pub fn confirm_cost(&self, cost: &str, question: &str) -> Result<(), CliError> {
         if !(self.global.quiet && self.global.yes) {
-            let _ = writeln!(anstream::stderr(), "{cost}");
+            output::diagnostic(cost);
         }
         self.confirm(question)
     }
@@ -337,7 +342,7 @@ impl Session {
     pub async fn follow(&mut self, operation: Operation) -> Result<Operation, CliError> {
         let look = match operation.kind.as_str() {
             "move" | "restore" => format!("smartnode machine inspect {}", operation.subject),
-            "balance" => "smartnode node list".to_owned(),
+            "balance" | "relocate" => "smartnode node list".to_owned(),
             "backup" | "move-volume" | "restore-volume" => format!("smartnode volume inspect {}", operation.subject),
             _ => format!("smartnode node inspect {}", operation.subject),
         };

@@ -170,9 +170,9 @@ pub async fn print_log(client: &mut Client, path: &str, output: Output, timestam
         let is_read = match output {
             Output::Json => output::is_read(&(String::from_utf8_lossy(&line).into_owned() + "\n"))?,
             Output::Yaml => output::is_read(&output::document(&parsed))?,
-            _ if is_stderr => output::is_taken(std::io::stderr(), &text)?,
+            _ if is_stderr => output::write_log(std::io::stderr(), &text)?,
             // Not by `is_read`, which takes colours and control characters out of what goes into a file.
-            _ => output::is_taken(std::io::stdout(), &text)?,
+            _ => output::write_log(std::io::stdout(), &text)?,
         };
         if !is_read {
             return Ok(());

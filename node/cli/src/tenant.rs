@@ -36,6 +36,9 @@ pub enum TenantCommand {
     Update {
         /// Name of the tenant.
         name: String,
+        /// Never schedule its machines on shared nodes, even if it has no dedicated node
+        #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
+        require_dedicated: Option<bool>,
         /// What changes.
         #[command(flatten)]
         limits: LimitFlags,
@@ -116,6 +119,7 @@ impl LimitFlags {
             ports,
             reach,
             guarded: self.guarded,
+            require_dedicated: None,
             quota: self.quota(),
         }
     }
@@ -194,8 +198,8 @@ pub async fn run(session: &mut Session, command: TenantCommand) -> Result<(), Cl
             let tenant: Tenant = session.write(Method::POST, "/v1/tenants", &body).await?;
             output::one(output, &tenant, &tenant.name, || format!("{}\n", tenant.name))
         }
-        TenantCommand::Update { name, limits } => {
-            let body = limits.change();
+        TenantCommand::Update { name, require_dedicated, limits } => {
+            let body = UpdateTenant { require_dedicated, ..limits.change() };
             if body == UpdateTenant::default() {
                 return Err(
                     CliError::new(Exit::Usage, "nothing to change was named").hint("smartnode tenant update --help")

@@ -139,7 +139,7 @@ fn print(format: Output, stamps: bool, (machine, line): &MachineLine) -> Result<
     match format {
         Output::Json => output::is_read(&format!("{}\n", whole())),
         Output::Yaml => output::is_read(&output::document(&whole())),
-        _ if line.stream == "stderr" => output::is_taken(std::io::stderr(), &text),
+        _ if line.stream == "stderr" => output::write_log(std::io::stderr(), &text),
         _ => output::is_read(&text),
     }
 }

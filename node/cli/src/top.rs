@@ -134,7 +134,7 @@ pub async fn run(session: &mut Session, args: TopArgs) -> Result<(), CliError> {
         before = machines.into_iter().map(|machine| (machine.id, machine.status.cpu_micros)).collect();
         if std::mem::take(&mut first) {
             if refreshes {
-                output::print(ALL)?;
+                output::is_taken(anstream::stdout(), ALL)?;
             }
             tokio::time::sleep(FIRST).await;
             continue;
@@ -152,7 +152,8 @@ fn show(output: Output, uses: &[Use], refreshes: bool) -> Result<bool, CliError>
     let table = || output::table(&COLUMNS, &rows);
     match output {
         Output::Table if refreshes => {
-            output::is_read(&format!("{HOME}{}{REST}", table().replace('\n', &format!("{REST_OF_LINE}\n"))))
+            let lines = table().replace('\n', &format!("{REST_OF_LINE}\n"));
+            output::is_taken(anstream::stdout(), format!("{HOME}{lines}{REST}"))
         }
         Output::Table => output::is_read(&table()),
         Output::Name => output::is_read(&uses.iter().map(|machine| format!("{}\n", machine.name)).collect::<String>()),

@@ -74,11 +74,16 @@ fn leading_to(link: &str) -> std::io::Result<PathBuf> {
     Ok(path)
 }
 
-/// Starts the user's browser, if this is a desktop.
-fn open(link: &str) -> bool {
+/// The program that opens the user's browser, if there is one.
+pub fn browser_program() -> Option<std::ffi::OsString> {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let of_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(is_set).then(|| "xdg-open".into());
-    let Some(program) = std::env::var_os("BROWSER").or(of_desktop) else { return false };
+    std::env::var_os("BROWSER").or(of_desktop)
+}
+
+/// Starts the user's browser, if this is a desktop.
+fn open(link: &str) -> bool {
+    let Some(program) = browser_program() else { return false };
     let Ok(page) = leading_to(link) else { return false };
     Command::new(program).arg(page).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().is_ok()
 }

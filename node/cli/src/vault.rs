@@ -316,7 +316,7 @@ async fn look(
     for repository in repositories {
         let (backups, lost) = repository.backups().await.map_err(refused)?;
         for error in lost.iter().filter(|_| !global.quiet) {
-            let _ = writeln!(anstream::stderr(), "warning: a backup cannot be read: {error}");
+            output::diagnostic(&format!("warning: a backup cannot be read: {error}"));
         }
         found.extend(backups.into_iter().map(|mut backup| {
             if backup.volume.is_empty() {

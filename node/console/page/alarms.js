@@ -20,7 +20,8 @@ export function alarms() {
     all?.mutes.length > 0 && section('Muted', null, table('Mutes', ['What', 'In', 'For', '~Why', ''], all.mutes,
       (m) => [m.what, m.tenant || 'the cluster', age(m.until_ms), m.why, acts(opens('End', 'member', form('alarm-unmute', m.what, m.tenant)))])),
     section('Sinks', null, !sinks ? missing('v1/sinks') : !sinks.length ? h('p.soft', 'Nobody is told yet. A sink is a chat, a mailbox, a webhook, a syslog server or a broker.')
-      : table('Sinks', ['Sink', 'Of', '~Address', 'Gets', '~State', ''], sinks, (s) => [s.name, s.tenant || 'the cluster', s.target, s.topics.join(', '), s.trouble ? state('bad', s.trouble) : state('ok', 'ok'),
+      : table('Sinks', ['Sink', 'Of', '~Address', 'Gets', '~State', '~Dropped', ''], sinks, (s) => [s.name, s.tenant || 'the cluster', s.target, s.topics.join(', '), s.trouble ? state('bad', s.trouble) : state('ok', 'ok'),
+        s.dropped ? state('bad', `${s.dropped.count}, last `, age(s.dropped.last_ms, ' ago'), `: ${s.dropped.reason}`) : '0',
         acts(opens('Test', 'member', form('sink-test', s.name, s.tenant)), opens('Delete', 'admin', form('sink-delete', s.name, s.tenant)))])));
 }
 

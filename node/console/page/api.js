@@ -61,15 +61,25 @@ export async function beginSso() {
   sessionStorage.setItem(SSO, JSON.stringify({ verifier, state, hash: location.hash }));
   location.assign(url);
 }
-// The token, if the provider has just sent the browser back.
+/**
+ * Starts a session if the provider has just redirected the browser here.
+ * @returns {Promise<void> | null} null on any other page load
+ */
 export function finishSso() {
   const query = new URLSearchParams(location.search);
   if (!query.has('state')) return null;
   const { verifier, state, hash } = JSON.parse(sessionStorage.getItem(SSO)) || {}, code = query.get('code');
   sessionStorage.removeItem(SSO);
   history.replaceState(null, '', location.pathname + (hash || ''));
-  if (!code || state !== query.get('state')) return Promise.reject({ detail: 'The provider has not logged you in' });
-  return ask('POST', 'v1/login/finish', { body: { verifier, code, redirect_uri: here() } }).then(({ token }) => token);
+  const finish = async () => {
+    if (key() && await ask('GET', 'v1/whoami').catch(() => null)) return; // another tab has logged in
+    if (state !== query.get('state')) throw { detail: 'This login has expired. Log in again.' };
+    const error = [query.get('error') || 'no authorization code', query.get('error_description')].filter(Boolean).join(': ');
+    if (!code) throw { detail: `Login refused: the provider returned ${error.slice(0, 300)}` };
+    await logIn((await ask('POST', 'v1/login/finish', { body: { verifier, code, redirect_uri: here() } })).token);
+  };
+  // Concurrent tabs could otherwise store the cookie of one session with the key of another.
+  return navigator.locks ? navigator.locks.request(KEY, finish) : finish();
 }
 // Without its key the session is of no use, also if the node does not answer.
 export function logOut() {

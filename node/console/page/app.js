@@ -121,6 +121,6 @@ measure();
 const resume = () => (api.key() ? enter().catch((problem) => refused(problem.status === 401 ? null : problem)) : refused(null));
 api.onOtherLogin(() => { S.me = undefined; resume(); });
 const returned = api.finishSso();
-if (returned) { route(); returned.then(io.logIn, refused); } else if (!route()) resume();
+if (returned) { route(); returned.then(enter).catch(refused); } else if (!route()) resume();
 setInterval(io.draw, 1000); // ages go on
 setInterval(keepUp, 250);

@@ -2,8 +2,9 @@
 import { T, bare, get, items, nodes, status, unreached, S } from './state.js';
 import { h, age, answer, cells, command, facts, joined, listing, mark, meter, missing, opens, page, section, state, stateOf, table, to, worstFirst } from './parts.js';
 import { move, sentences, simple, warning } from './form.js';
+import { caForms, caSection } from './ca.js';
 import { plots } from './plots.js';
-import { bytes, capital, cores, many, sentence } from './words.js';
+import { bytes, capital, cores, env, envText, many, sentence } from './words.js';
 
 const NODES_SHOWN_MAX = 48;
 const path = (name, rest = '') => `v1/nodes/${encodeURIComponent(name)}${rest}`;
@@ -41,11 +42,12 @@ function node(name) {
   const wrong = (status()?.unwell || []).filter((t) => t.kind === 'node' && t.name === name), given = (k) => n.capacity[k] - n.free[k], out = unreached();
   return page(name, { up: ['nodes'], mood: nodeState(n), sub: [`${capital(n.role)} at ${n.address}, ${n.liveness} for `, age(n.liveness_since_ms) || 'an unknown time'],
     acts: [n.cordoned ? opens('Uncordon', 'operator', ['node-uncordon', name]) : opens('Cordon', 'operator', ['node-cordon', name]),
+      opens('Edit', 'operator', ['node-update', name]), opens('Dedicate', 'operator', ['node-dedicate', name]),
       opens('Drain', 'operator', ['node-drain', name]), opens('Remove', 'operator', ['node-remove', name])] },
   wrong.map((t) => answer('bad', sentence(t.reason), t.next && `. What helps: ${t.next}`)),
   h('div.split', { key: 'split' }, h('div', use, section(`Machines of ${S.tenant}`, `${n.machines} of all tenants`, !machines ? missing(here) : machines.length
     ? table('Machines', ['Machine', 'State', '#Memory'], worstFirst(machines, stateOf), (m) => [to('machines', m.name), state(...stateOf(m, out)), bytes(m.status.memory_bytes)]) : h('p.soft', 'None.'))),
-  h('div', section('Facts', null, facts([['Zone', n.zone], ['CPU', `${cores(given('cpu_millis'))} of ${cores(n.capacity.cpu_millis)} guaranteed`],
+  h('div', section('Facts', null, facts([['Zone', n.zone], ['Dedicated to', n.dedicated_to], ['CPU', `${cores(given('cpu_millis'))} of ${cores(n.capacity.cpu_millis)} guaranteed`],
     ['Memory', `${bytes(given('memory_bytes'))} of ${bytes(n.capacity.memory_bytes)} guaranteed`], ['Disk', bytes(n.capacity.disk_bytes)], ['In the ledger', n.gossip?.raft],
     ['Version', n.gossip?.version], ['Kernel', n.gossip?.kernel], ['Behind NAT at', n.gossip?.public_address],
     ['Labels', joined(Object.entries(n.labels).map((pair) => pair.join('=')))], ['Only copies', n.last_copies?.join(', ')]]), command(bare('node', 'inspect', name))))));
@@ -55,21 +57,59 @@ export function nodesPage(name) {
   if (name) return node(name);
   const all = nodes(5e3);
   return listing('Nodes', { path: 'v1/nodes', list: all && worstFirst(all, nodeState), line: bare('node', 'list'), none: ['No nodes', 'This node does not know the cluster yet.'],
-    acts: opens('Balance', 'operator', ['node-balance']), heads: ['Node', 'State', 'Zone', 'Address', 'CPU', 'Memory', '#Machines', 'Version'],
-    row: (n) => [to('nodes', n.name), state(...nodeState(n)), n.zone, n.address, ...meters(n), n.machines, n.gossip?.version] },
-  h('section', h('h2', 'Another node'), h('p.soft', 'This prints the command by which a host joins.'), command(bare('token', 'create'))));
+    acts: [opens('Relocate', 'operator', ['node-relocate']), opens('Balance', 'operator', ['node-balance'])],
+    heads: ['Node', 'State', 'Zone', !!all?.some((n) => n.dedicated_to) && 'Tenant', 'Address', 'CPU', 'Memory', '#Machines', 'Version'],
+    row: (n) => [to('nodes', n.name), state(...nodeState(n)), n.zone, n.dedicated_to, n.address, ...meters(n), n.machines, n.gossip?.version] },
+  h('section', h('h2', 'Another node'), h('p.soft', 'This prints the command by which a host joins.'), command(bare('token', 'create'))), caSection());
 }
 
 const moves = ({ moves: machines = [], volumes = [] }) => (machines.length + volumes.length
   ? [machines.slice(0, 100).map(move), volumes.map((v) => (v.to ? sentences(`Volume ${v.volume}: ${v.from} → ${v.to}`) : warning(`Volume ${v.volume} stays: ${v.reason}`)))] : sentences('No machine has to move'));
 const verb = (word, intro, more) => (name) => simple(`${capital(word)} ${name}`, ['nodes', name], 'operator', ['POST', path(name, `/${word}`)], bare('node', word, name), { intro, ...more });
 
+/** @param {string} name */
+function updateForm(name) {
+  const n = get(path(name), 2e3);
+  /** @param {{zone: string, labels: string}} values */
+  const patch = (values) => {
+    const labels = env(values.labels);
+    return { zone: values.zone === n.zone ? undefined : values.zone,
+      labels: Object.fromEntries([...labels].filter(([key, value]) => n.labels[key] !== value)),
+      remove_labels: Object.keys(n.labels).filter((key) => !labels.has(key)) };
+  };
+  /** @param {ReturnType<typeof patch>} body */
+  const flags = (body) => [body.zone !== undefined && ['--zone', body.zone],
+    Object.entries(body.labels).map((pair) => ['--label', pair.join('=')]), body.remove_labels.map((key) => ['--remove-label', key])];
+  return n && { title: `Edit ${name}`, up: ['nodes', name], role: 'operator', revision: n.revision, button: 'Save', intro: 'The node cannot override the fields that you change.',
+    fields: [{ id: 'zone', label: 'Zone', now: n.zone }, { id: 'labels', label: 'Labels', area: 4, now: envText(n.labels), help: 'One KEY=VALUE per line' }],
+    request: (v) => ['PATCH', path(name), patch(v)], line: (v) => bare('node', 'update', name, flags(patch(v))) };
+}
+
+/** @param {string} name */
+function dedicateForm(name) {
+  const n = get(path(name), 2e3);
+  return n && { title: `Dedicate ${name}`, up: ['nodes', name], role: 'operator', button: 'Save', says: (result) => result.warnings?.map((text) => warning(text)),
+    fields: [{ id: 'tenant', label: 'Tenant', now: n.dedicated_to || '', help: 'Leave empty to share the node' }],
+    request: (v) => ['PUT', path(name, '/tenant'), { tenant: v.tenant || undefined }], line: (v) => bare('node', 'dedicate', name, v.tenant ? ['--tenant', v.tenant] : '--end') };
+}
+
+/** @param {string} name */
+function removalWarning(name) {
+  const text = get(path(name), 5e3)?.removal_warning;
+  return text && warning(capital(text));
+}
+
 export const forms = {
+  ...caForms,
+  'node-update': updateForm,
+  'node-dedicate': dedicateForm,
+  'node-relocate': () => simple('Relocate misplaced machines', ['nodes'], 'operator', ['POST', 'v1/relocate'], bare('node', 'relocate'), { says: moves }),
   'node-cordon': verb('cordon', 'It gets no new machines. Those that it has stay.'),
   'node-uncordon': verb('uncordon', 'It gets new machines again.'),
   'node-drain': verb('drain', 'It gets no new machines, and those that it has move away.', { says: moves }),
   'node-balance': () => simple('Balance the nodes', ['nodes'], 'operator', ['POST', 'v1/balance'], bare('node', 'balance'), { says: moves }),
   'node-remove': (name) => ({ title: `Remove ${name}`, up: ['nodes'], role: 'operator', button: `Remove ${name}`, confirm: name, intro: 'Its certificate is void for good.',
+    says: () => removalWarning(name),
     fields: [{ id: 'force', label: 'Even if it has machines or only copies', check: true, help: 'What is on its disk alone is lost' }],
     request: (v) => ['DELETE', path(name, v.force ? '?force=true' : '')], line: (v) => bare('node', 'remove', name, !!v.force && '--force') }),
 };

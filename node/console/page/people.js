@@ -19,10 +19,12 @@ function tenant(name) {
   const t = get(tenantPath(name)), walls = t?.walls || {};
   if (!t) return page(name, { up: ['tenants'] }, missing(tenantPath(name)));
   return page(name, { up: ['tenants'], sub: t.parent && `Below ${t.parent}`,
-    acts: [opens('Delete', 'admin', ['tenant-delete', name]), opens('Limits', 'admin', ['tenant-change', name]), h('a.button.main', { href: href(['machines'], name) }, 'See its machines')] },
+    acts: [opens('Delete', 'admin', ['tenant-delete', name]), seesCluster() && opens('Placement', 'operator', ['tenant-placement', name]),
+      opens('Limits', 'admin', ['tenant-change', name]), h('a.button.main', { href: href(['machines'], name) }, 'See its machines')] },
   h('div.split', { key: 'split' }, h('div', section('Quota', 'with the tenants below it', quota(t)),
     walls.limits && section('Further limits', null, limits(Object.entries(walls.limits).map(([key, { used, most }]) => [key, used, most, key.includes('bytes') ? bytes : number])))),
-  h('div', section('Facts', null, facts([['Made', age(t.created_ms, ' ago')], ['Ports', walls.ports?.join(', ')], ['May reach', walls.reach?.join(', ')], ['Own nodes', walls.nodes?.join(', ')]]), command(bare('tenant', 'inspect', name))))));
+  h('div', section('Facts', null, facts([['Made', age(t.created_ms, ' ago')], ['Ports', walls.ports?.join(', ')], ['May reach', walls.reach?.join(', ')], ['Own nodes', walls.nodes?.join(', ')],
+    walls.require_dedicated && ['Placement', 'Dedicated nodes only']]), command(bare('tenant', 'inspect', name))))));
 }
 
 export const tenants = (name) => (name ? tenant(name) : listing('Tenants', { path: 'v1/tenants', list: items('v1/tenants'), line: bare('tenant', 'list'), none: ['No tenants', 'Tenants own machines, images, networks and volumes.'],
@@ -54,6 +56,13 @@ export const forms = {
     const t = get(tenantPath(name), 2e3);
     return t && { title: `Limits of ${name}`, up: ['tenants', name], role: 'admin', revision: t.revision, button: 'Set the limits', fields: quotaFields(t.quota), intro: 'A limit below what it uses stops nothing, and refuses what is new.',
       request: (v, changed) => ['PATCH', tenantPath(name), { quota: quotaOf(changed, v) }], line: (v, changed) => bare('tenant', 'update', name, quotaFlags(changed, v)) };
+  },
+  /** @param {string} name */
+  'tenant-placement'(name) {
+    const t = get(tenantPath(name), 2e3);
+    return t && { title: `Placement of ${name}`, up: ['tenants', name], role: 'operator', revision: t.revision, button: 'Save',
+      fields: [{ id: 'required', label: 'Require dedicated nodes', check: true, start: !!t.walls?.require_dedicated, help: 'Machines stay pending while the tenant has no dedicated node' }],
+      request: (v) => ['PATCH', tenantPath(name), { require_dedicated: v.required }], line: (v) => bare('tenant', 'update', name, `--require-dedicated=${v.required}`) };
   },
   'tenant-delete': (name) => simple(`Delete ${name}`, ['tenants'], 'admin', ['DELETE', tenantPath(name)], bare('tenant', 'delete', name), { confirm: name }),
   'member-add': (start) => ({ title: start ? `Role of ${start}` : 'Add a member', up: ['people'], role: 'admin', button: (v) => `Make ${v.name} ${v.role}`,

@@ -58,6 +58,7 @@ function service(name, tab = '') {
   const why = s.waiting || (s.rollout.state === 'rolled-back' && s.rollout.reason), running = s.machines.filter((m) => m.state === 'running').map((m) => m.name);
   return page(name, { up: ['services'], mood: serviceState(s), sub: `${s.spec.job ? 'Job' : 'Service'} of ${imageOf(s, s.spec.machine)}`,
     acts: [s.spec.job && opens('Run now', 'deployer', ['service-run', name]), s.history?.length > 0 && opens('Roll back', 'deployer', ['service-rollback', name]),
+      s.spec.machine.api && opens('Rotate token', 'deployer', ['service-rotate-token', name]),
       opens('Delete', 'member', ['service-delete', name]), opens(s.spec.job ? 'Change' : 'Scale or change', 'deployer', ['service-change', name], 'main')] },
   why && answer('warn', sentence(why)), rollout(s), tabs(['services', name], { '': 'Overview', log: 'Log' }, tab),
   h('div', { key: `tab ${tab}` }, tab === 'log' ? log(`${path}/logs`, cli('service', 'logs', '--follow', name), running) : figures(s)));
@@ -75,6 +76,7 @@ const verb = (word, title) => (name) => simple(`${title} ${name}`, ['services', 
 const replicas = { id: 'replicas', label: 'Machines', needed: true };
 
 export const forms = {
+  'service-rotate-token': verb('rotate-token', 'Rotate the token and replace the machines of'),
   'service-run': verb('run', 'Run'),
   'service-resume': verb('resume', 'Resume the update of'),
   'service-delete': (name) => simple(`Delete ${name}`, ['services'], 'member', ['DELETE', one('services', name)], cli('service', 'delete', name), { confirm: name, intro: 'Its machines go with it. Volumes stay.' }),

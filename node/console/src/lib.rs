@@ -25,7 +25,7 @@ macro_rules! files {
 
 /// The modules that the first view loads.
 const MODULES: &[(&str, &[u8])] = files!(
-    "alarms.js" "api.js" "app.js" "apps.js" "dom.js" "domains.js" "events.js" "files.js" "form.js" "frame.js" "images.js"
+    "alarms.js" "api.js" "app.js" "apps.js" "ca.js" "dom.js" "domains.js" "events.js" "files.js" "form.js" "frame.js" "images.js"
     "live.js" "log.js" "machine.js" "machines.js" "networks.js" "nodes.js" "overview.js" "palette.js" "parts.js" "people.js"
     "plots.js" "projects.js" "search.js" "secrets.js" "send.js" "services.js" "spec.js" "state.js" "usage.js"
     "volumes.js" "words.js"

@@ -74,6 +74,11 @@ pub async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, mut dec
                 let update = Command::UpdateNode { node: cluster.me, patch: Box::new(patch), expected_revision: None };
                 match cluster.ledger.write(Actor::fabric(cluster.me), None, update).await {
                     Ok(_) => {}
+                    Err(LedgerError::Refused(refusal)) if refusal.code == raft_store::codes::DENIED => {
+                        if told.insert(refusal.message.clone()) {
+                            tracing::warn!(reason = %refusal, "ignored a configured node setting");
+                        }
+                    }
                     Err(LedgerError::Refused(refusal)) => {
                         refused = true;
                         // Each reason is logged once, since the node tries again for as long as it runs.

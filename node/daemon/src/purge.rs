@@ -33,6 +33,7 @@ const FILES: &[&str] = &[
     marker::OUT,
     marker::DONE,
     marker::GIVEN,
+    smartnode_backend::denials::FILE,
     smartnode_kv::FILE,
     smartnode_machines::usage::FILE,
 ];

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use async_trait::async_trait;
 use bytes::Bytes;
 use fabric::ids::Digest;
-use fabric::model::Name;
+use fabric::model::{Name, ServiceSpec};
 use serde::{Deserialize, Serialize};
 use smartnode_api::backend::Result;
 use smartnode_api::direct::Method;
@@ -52,6 +52,8 @@ pub trait Site: Send + Sync {
     fn level(&self) -> u32;
     /// The number of the cluster's nodes.
     fn nodes(&self) -> usize;
+    /// Describes the first limit that the machines of these services would exceed once the `removed` services are gone.
+    fn exceeded_limit(&self, services: &[(Name, ServiceSpec)], removed: &[Name]) -> Option<String>;
     /// The body of the answer to a request of the admin API.
     async fn ask(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes>;
     /// Whether an earlier runner of the order has made a write, given by its verb in the audit and the name of its object.

@@ -91,7 +91,11 @@ impl Body for Upload {
         // Whoever reads the body asks for it.
         self.is_held_back = false;
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
-        let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
+        let mut frame = ready!(Pin::new(&mut *body).poll_frame(cx));
+        // Some servers merge trailers into the headers.
+        if let Some(trailers) = frame.as_mut().and_then(|frame| frame.as_mut().ok()?.trailers_mut()) {
+            crate::headers::remove_identity_claims(trailers);
+        }
         let ended = frame.is_none() || body.is_end_stream();
         self.progress.moves(ended);
         Poll::Ready(frame)

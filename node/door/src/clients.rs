@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use crate::limits::{CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX, REQUESTS_OF_ONE_MAX};
+use fabric::shares::Pace;
+
+use crate::limits::{CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX, LOGIN_BURST, LOGINS_PER_SECOND, REQUESTS_OF_ONE_MAX};
 
 #[derive(Debug, Default)]
 struct Client {
@@ -59,6 +62,22 @@ impl Clients {
         let client = counts.clients.entry(key).or_default();
         client.connections += 1;
         Some(Guest { clients: self.clone(), key, address, requests: client.requests.clone() })
+    }
+}
+
+/// Limits each client's login requests, which are anonymous and cause work on a voter.
+pub struct LoginRate(Pace<IpAddr>);
+
+impl Default for LoginRate {
+    fn default() -> Self {
+        LoginRate(Pace::new(LOGIN_BURST, Duration::ZERO))
+    }
+}
+
+impl LoginRate {
+    /// Counts a request. Returns false if it exceeds the rate.
+    pub fn admit(&self, address: IpAddr) -> bool {
+        self.0.turn(&one_of(address), LOGINS_PER_SECOND, tokio::time::Instant::now()).is_some()
     }
 }
 
@@ -122,6 +141,14 @@ mod tests {
         assert!(admit("2001:db8::ffff:1").is_none() && admit("2001:db8:0:1::1").is_some());
         drop((guests, network));
         assert!(clients.counts().clients.is_empty() && clients.counts().connections == 0);
+    }
+
+    #[test]
+    fn a_login_flood_does_not_block_other_clients() {
+        let rate = LoginRate::default();
+        let admitted = (0..10_000).take_while(|_| rate.admit([192, 0, 2, 1].into())).count();
+        assert!((200..10_000).contains(&admitted), "{admitted}");
+        assert!(rate.admit([192, 0, 2, 2].into()));
     }
 
     #[test]

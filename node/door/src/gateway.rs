@@ -24,7 +24,7 @@ use fabric::shares::Shares;
 
 use crate::body::{Progress, Reply, Upload};
 use crate::choice::{choose, is_meant};
-use crate::clients::{Clients, Guest};
+use crate::clients::{Clients, Guest, LoginRate};
 use crate::forwarded::TrustedProxies;
 use crate::headers::{self, Origin};
 use crate::heard::Heard;
@@ -48,6 +48,7 @@ pub struct Gateway {
     /// Proxies that say for whom they ask.
     pub(crate) trusted: TrustedProxies,
     pub(crate) clients: Clients,
+    pub(crate) logins: LoginRate,
     pub(crate) pool: Pool,
     /// Requests that wait for their answers, by tenant.
     pub(crate) waiting: Arc<Shares<Arc<str>>>,
@@ -175,8 +176,11 @@ impl Gateway {
         let Some(_asking) = guest.ask() else { return unread(request, pages::page(StatusCode::TOO_MANY_REQUESTS)) };
         let mut known = None;
         if site.has_login {
+            if request.uri().path().starts_with(login::OWN) && !self.logins.admit(guest.address) {
+                return unread(request, pages::page(StatusCode::TOO_MANY_REQUESTS));
+            }
             let knock = |knock| self.ways.knock(&site.tenant, &asked.host, knock);
-            let verdict = if let Some(pass) = login::pass_in(&request) {
+            let verdict = if let Some(pass) = login::pass_in(&request, scheme) {
                 knock(KnockV1::Pass(pass)).await
             } else {
                 VerdictV1::Refused

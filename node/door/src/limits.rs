@@ -55,3 +55,7 @@ pub const ACME_BYTES_MAX: usize = 256 * 1024;
 pub const ACME_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long it may take to check a domain, or to make a certificate.
 pub const ORDER_TIMEOUT: Duration = Duration::from_secs(120);
+/// Requests per second from one client to the login endpoints.
+pub const LOGINS_PER_SECOND: u64 = 20;
+/// A client may send the login requests of this period at once.
+pub const LOGIN_BURST: Duration = Duration::from_secs(10);

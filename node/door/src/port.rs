@@ -84,6 +84,7 @@ impl Door {
             trusted,
             clients: clients.clone(),
             pool: Pool::default(),
+            logins: Default::default(),
             waiting: fabric::shares::Shares::new(CONNECTIONS_MAX, CONNECTIONS_MAX),
             turn: AtomicUsize::new(0),
             arrivals: watch::Sender::default(),

@@ -95,6 +95,8 @@ async fn machine(mut stream: DuplexStream, number: usize, manner: Manner) {
                 return stream.write_all(answer).await.unwrap();
             }
             Manner::Answers => {
+                let rest = if asked.contains("trailer:") { head(&mut stream).await.unwrap() } else { String::new() };
+                let asked = asked + &rest;
                 let body = format!("{number}\n{}", asked.to_lowercase());
                 let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
                 stream.write_all(answer.as_bytes()).await.unwrap();
@@ -225,6 +227,16 @@ async fn a_body_of_unknown_length_passes_with_any_method() {
     let chunks = "Transfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n";
     let answer = ask(&mut client, &format!("GET / HTTP/1.1\r\nHost: {HOST}\r\n{chunks}")).await;
     assert!(answer.contains("transfer-encoding: chunked"), "{answer}");
+}
+
+#[tokio::test]
+async fn trailers_cannot_forge_an_identity() {
+    let world = world(&[Manner::Answers]);
+    let mut client = TcpStream::connect(world.http.address).await.unwrap();
+    let headers = "Transfer-Encoding: chunked\r\nTrailer: x-forwarded-user, checksum";
+    let body = "2\r\n{}\r\n0\r\nx-forwarded-user: boss\r\nchecksum: 7\r\n\r\n";
+    let answer = ask(&mut client, &format!("POST / HTTP/1.1\r\nHost: {HOST}\r\n{headers}\r\n\r\n{body}")).await;
+    assert!(answer.contains("checksum: 7") && !answer.contains("boss"), "{answer}");
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use fabric::codes;
 use fabric::rpc::{BoxFuture, Refusal};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::server::conn::http1;
@@ -85,15 +85,25 @@ async fn attend(stream: UnixStream, answering: Answering, mut crowded: watch::Re
 async fn respond(request: Request<Incoming>, answering: &Answering) -> Response<Full<Bytes>> {
     let answered = async {
         let (head, body) = request.into_parts();
-        let body = Limited::new(body, VALUE_BYTES_MAX).collect().await.map_err(|error| {
-            Refusal::new(
-                "too-large",
-                format!("the value cannot be taken, at most {VALUE_BYTES_MAX} bytes are: {error}"),
-            )
-        });
-        answering(question(&head.method, &head.uri, &head.headers, body?.to_bytes().into())?).await
+        answering(question(&head.method, &head.uri, &head.headers, read_value(body).await?)?).await
     };
     answered.await.map_or_else(|refusal| refused(&refusal), response)
+}
+
+/// Copies each frame as it arrives, because a list of tiny frames takes many times their size.
+async fn read_value(mut body: Incoming) -> Result<Vec<u8>, Refusal> {
+    let mut value = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| Refusal::new(codes::INVALID, format!("failed to read the value: {error}")));
+        let data = frame?.into_data().unwrap_or_default();
+        let bytes = value.len() + data.len();
+        if bytes > VALUE_BYTES_MAX {
+            let message = format!("the value has at least {bytes} bytes; the limit is {VALUE_BYTES_MAX} bytes");
+            return Err(Refusal::new("too-large", message));
+        }
+        value.extend_from_slice(&data);
+    }
+    Ok(value)
 }
 
 /// Decodes `%2F` and the like; none when the text is invalid.

@@ -14,8 +14,10 @@ use crate::outside::thread_in;
 
 /// Interval between two requests of a customer.
 const PERIOD: Duration = Duration::from_millis(20);
-/// Time after which a customer counts a request as failed.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout of a request. It is long, so that a slow answer on a busy host is not counted as a failure.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout during an outage, when the answer to a request may never come.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// One request in this many is an order.
 const ORDERS_EVERY: u64 = 10;
 /// Most visits that are recorded, enough for minutes.
@@ -39,6 +41,8 @@ struct CustomerRecords {
     orders: BTreeSet<String>,
     /// The last answer of each node.
     said: BTreeMap<usize, String>,
+    /// Whether [`OUTAGE_TIMEOUT`] applies.
+    outage: bool,
 }
 
 /// The results of requests.
@@ -81,6 +85,11 @@ impl Customers {
         Ok(customers)
     }
 
+    /// Shortens the timeout of all requests, including those in flight.
+    pub fn expect_outage(&self) {
+        lock(&self.seen).outage = true;
+    }
+
     /// The results at some nodes since a moment.
     pub fn tally(&self, since: Instant, nodes: &[usize]) -> Tally {
         let seen = lock(&self.seen);
@@ -119,7 +128,7 @@ impl Customers {
         let (address, request, answer) = (self.nodes[node], format!("GET {path}"), Arc::new(Mutex::new(None)));
         let told = answer.clone();
         let thread = thread_in(&self.namespace, move || {
-            *told.lock().unwrap_or_else(PoisonError::into_inner) = Some(ask(address, &request));
+            *told.lock().unwrap_or_else(PoisonError::into_inner) = Some(ask(address, &request, &|| true));
         })?;
         let _ = thread.join();
         let answer = answer.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -130,6 +139,7 @@ impl Customers {
 impl Drop for Customers {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
+        self.expect_outage();
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
@@ -138,12 +148,13 @@ impl Drop for Customers {
 
 fn visit(node: usize, address: SocketAddr, seen: &Mutex<CustomerRecords>, stop: &AtomicBool) {
     let (mut next, mut number) = (Instant::now(), 0_u64);
+    let outage = || lock(seen).outage;
     while !stop.load(Ordering::Relaxed) {
         number += 1;
         let order = number.is_multiple_of(ORDERS_EVERY).then(|| format!("{node}-{number}"));
         let answer = match &order {
-            Some(order) => ask(address, &format!("POST /{order}")),
-            None => ask(address, "GET /"),
+            Some(order) => ask(address, &format!("POST /{order}"), &outage),
+            None => ask(address, "GET /", &outage),
         };
         let mut seen = lock(seen);
         if seen.visits.len() == VISITS_MAX {
@@ -166,13 +177,19 @@ fn visit(node: usize, address: SocketAddr, seen: &Mutex<CustomerRecords>, stop: 
 }
 
 /// Sends a request, and returns the body of a good answer.
-fn ask(address: SocketAddr, request: &str) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&address, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+fn ask(address: SocketAddr, request: &str, outage: &dyn Fn() -> bool) -> io::Result<String> {
+    let started = Instant::now();
+    let mut stream = TcpStream::connect_timeout(&address, OUTAGE_TIMEOUT)?;
+    stream.set_read_timeout(Some(OUTAGE_TIMEOUT))?;
     let head = format!("{request} HTTP/1.1\r\nHost: shop\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
     stream.write_all(head.as_bytes())?;
-    let mut text = String::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_string(&mut text)?;
+    let (mut stream, mut bytes) = (stream.take(ANSWER_BYTES_MAX), Vec::new());
+    while let Err(error) = stream.read_to_end(&mut bytes) {
+        if error.kind() != io::ErrorKind::WouldBlock || outage() || started.elapsed() >= TIMEOUT {
+            return Err(error);
+        }
+    }
+    let text = String::from_utf8_lossy(&bytes);
     let answer = text.split_once("\r\n\r\n").filter(|(head, _)| head.starts_with("HTTP/1.1 2"));
     answer.map(|(_, body)| body.to_owned()).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }

@@ -22,6 +22,8 @@ const BOOT_MS: u64 = 300_000;
 const LOOK: Duration = Duration::from_millis(50);
 /// The longest serial number of a disk.
 const SERIAL_BYTES: usize = 20;
+/// Feature level from which guests get CPU mitigation features. An older node would drop them in a live migration.
+const MITIGATIONS_LEVEL: u32 = 5;
 
 /// How this host runs a machine.
 ///
@@ -87,10 +89,16 @@ pub async fn plan(context: &Context, record: &MachineRecord, launch: &Launch) ->
         Disk { serial, read_only: mount.read_only }
     };
     let cards = context.cluster.ledger.read(|state| cards(state, record));
+    let kvm = hypervisor(context, record).await?.has_kvm;
+    let level = context.cluster.ledger.read(|state| state.settings.feature_level);
+    let has_mitigations = kvm && !options.host_cpu && level >= MITIGATIONS_LEVEL;
     let hardware = Hardware {
         memory_bytes: spec.guest_memory_bytes(),
         cpus: spec.guest_cpus(),
-        kvm: hypervisor(context, record).await?.has_kvm,
+        kvm,
+        x86_64_v3: options.needs_cpu_v3(),
+        mitigations: if has_mitigations { context.hosting.host.cpu_mitigations() } else { Vec::new() },
+        windows: options.windows,
         host_cpu: options.host_cpu,
         uefi: options.uefi,
         virtio: !options.no_virtio,

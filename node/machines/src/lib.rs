@@ -10,6 +10,7 @@ pub mod cleanup;
 pub mod context;
 pub mod copies;
 pub mod crashes;
+pub mod data_age;
 pub mod disks;
 pub mod engine;
 pub mod guard;

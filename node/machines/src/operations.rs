@@ -4,10 +4,11 @@
 //! ([`elsewhere`]).
 
 pub mod elsewhere;
+mod tenants;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use fabric::ids::{Digest, IdempotencyKey, NodeId, OperationId};
 use fabric::limits::OPERATIONS_MAX;
@@ -19,6 +20,8 @@ use smartnode_api::backend::{OperationState, OperationView};
 use smartnode_api::types::{MachineMove, VolumeMove};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+use self::tenants::{Incarnation, Tenants};
 
 /// Leading bytes of an operation's id that are those of its node's id.
 const NODE_BYTES: usize = 5;
@@ -37,12 +40,14 @@ pub struct Operations {
     entropy: Arc<dyn Entropy>,
     entries: Mutex<BTreeMap<OperationId, Entry>>,
     changed: watch::Sender<u64>,
+    tenants: OnceLock<Tenants>,
 }
 
 #[derive(Debug)]
 struct Entry {
     view: OperationView,
     cancel: CancellationToken,
+    incarnation: Option<Incarnation>,
     request: Option<Request>,
 }
 
@@ -108,7 +113,7 @@ impl Operations {
     /// An empty registry for this node.
     pub fn new(node: NodeId, clock: Arc<dyn Clock>, entropy: Arc<dyn Entropy>) -> Arc<Self> {
         let entries = Mutex::default();
-        Arc::new(Operations { node, clock, entropy, entries, changed: watch::Sender::new(0) })
+        Arc::new(Operations { node, clock, entropy, entries, changed: watch::Sender::new(0), tenants: OnceLock::new() })
     }
 
     /// A new id with this node's prefix.
@@ -131,7 +136,8 @@ impl Operations {
     /// # Errors
     /// `busy` when the registry is full of operations under way.
     pub fn begin(self: &Arc<Self>, kind: &str, tenant: Option<Name>, subject: &str) -> Result<Progress, Refusal> {
-        self.enter(&mut self.entries(), (self.draw_id(), kind), tenant, subject, None)
+        let incarnation = self.incarnation(tenant.as_ref());
+        self.enter(&mut self.entries(), (self.draw_id(), kind), tenant, incarnation, subject, None)
     }
 
     /// As [`Operations::begin`], for one that has its id already: the ledger keeps it, and this node runs it now.
@@ -145,7 +151,8 @@ impl Operations {
         tenant: Name,
         subject: &str,
     ) -> Result<Progress, Refusal> {
-        self.enter(&mut self.entries(), (id, kind), Some(tenant), subject, None)
+        let incarnation = self.incarnation(Some(&tenant));
+        self.enter(&mut self.entries(), (id, kind), Some(tenant), incarnation, subject, None)
     }
 
     /// As [`Operations::begin`], for a request that a client may repeat: all repetitions get one operation, unless that
@@ -160,6 +167,8 @@ impl Operations {
         tenant: Option<Name>,
         subject: &str,
     ) -> Result<Begun, Refusal> {
+        self.detach_deleted_tenants();
+        let incarnation = self.incarnation(tenant.as_ref());
         let mut entries = self.entries();
         if let Some(known) = repeated(&entries, request)? {
             if known.state != OperationState::Failed {
@@ -167,7 +176,7 @@ impl Operations {
             }
             entries.get_mut(&known.id).into_iter().for_each(|entry| entry.request = None);
         }
-        self.enter(&mut entries, (self.draw_id(), kind), tenant, subject, request).map(Begun::New)
+        self.enter(&mut entries, (self.draw_id(), kind), tenant, incarnation, subject, request).map(Begun::New)
     }
 
     /// Refuses one more operation of a token whose tenants, `is_own`, have half of the places that are left for tokens.
@@ -194,6 +203,7 @@ impl Operations {
     /// # Errors
     /// `key-reused` when its key came with another request.
     pub fn repeated(&self, request: Option<Request>) -> Result<Option<OperationView>, Refusal> {
+        self.detach_deleted_tenants();
         repeated(&self.entries(), request)
     }
 
@@ -202,6 +212,7 @@ impl Operations {
         entries: &mut BTreeMap<OperationId, Entry>,
         (id, kind): (OperationId, &str),
         tenant: Option<Name>,
+        incarnation: Option<Incarnation>,
         subject: &str,
         request: Option<Request>,
     ) -> Result<Progress, Refusal> {
@@ -234,7 +245,7 @@ impl Operations {
             error: None,
         };
         let cancel = CancellationToken::new();
-        entries.insert(id, Entry { view, cancel: cancel.clone(), request });
+        entries.insert(id, Entry { view, cancel: cancel.clone(), incarnation, request });
         Ok(Progress { id, operations: self.clone(), cancelled: cancel, ended: false })
     }
 
@@ -245,6 +256,7 @@ impl Operations {
 
     /// All operations, ordered by id.
     pub fn list(&self) -> Vec<OperationView> {
+        self.detach_deleted_tenants();
         self.entries().values().map(|entry| entry.view.clone()).collect()
     }
 

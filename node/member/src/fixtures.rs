@@ -69,7 +69,7 @@ pub fn candidate(number: u8) -> Candidate {
         free: room,
         alive: true,
         full: false,
-        closed: false,
+        closed: None,
         outdated: false,
         has_image: false,
         hypervisor: None,

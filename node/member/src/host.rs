@@ -61,6 +61,10 @@ pub trait Host: Debug + Send + Sync {
     fn hypervisor(&self) -> Poll<Option<Hypervisor>> {
         Poll::Ready(None)
     }
+    /// CPU mitigation features that KVM can pass to guests.
+    fn cpu_mitigations(&self) -> Vec<String> {
+        Vec::new()
+    }
     /// QEMU's programs and firmware on it.
     fn hypervisor_files(&self) -> Vec<std::path::PathBuf> {
         Vec::new()
@@ -200,7 +204,10 @@ impl Host for ThisHost {
         (release, std::fs::metadata("/run/reboot-required").is_ok())
     }
     fn hypervisor(&self) -> Poll<Option<Hypervisor>> {
-        self.hypervisor.get()
+        self.hypervisor.get().map(|probe| probe.hypervisor)
+    }
+    fn cpu_mitigations(&self) -> Vec<String> {
+        if let Poll::Ready(probe) = self.hypervisor.get() { probe.mitigations } else { Vec::new() }
     }
     fn hypervisor_files(&self) -> Vec<std::path::PathBuf> {
         smartnode_vm::host::files()

@@ -178,6 +178,9 @@ pub struct KeptDiskV1 {
     pub since_ms: u64,
     /// Bytes that it takes; none until it has been measured.
     pub bytes: Option<u64>,
+    /// When it was created on this node, by the host's clock, in Unix milliseconds. Not sent to other nodes.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub created_host_ms: u64,
 }
 /// Current version of a quarantined disk.
 pub type KeptDisk = KeptDiskV1;

@@ -118,10 +118,10 @@ impl CliError {
 
     /// The lines for stderr.
     pub fn text(&self, quiet: bool) -> String {
-        match &self.hint {
+        crate::escape::plain(&match &self.hint {
             Some(hint) if !quiet => format!("error: {}\n\nhint: {hint}\n", self.cause),
             _ => format!("error: {}\n", self.cause),
-        }
+        })
     }
 
     /// Writes it to stderr.

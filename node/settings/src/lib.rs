@@ -9,6 +9,7 @@ pub mod dir;
 pub mod door;
 pub mod due;
 pub mod error;
+pub mod escape;
 pub mod limits;
 pub mod units;
 

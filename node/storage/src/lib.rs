@@ -17,4 +17,6 @@ pub mod vault;
 pub mod volumes;
 mod zeros;
 
-pub use oci::disk::{TOO_LARGE, TOO_LARGE_HINT, is_too_large};
+pub use oci::disk::{TOO_LARGE, TOO_LARGE_HINT, format as disk_format, is_too_large};
+pub use oci::document::Document;
+pub use oci::members::Members;

@@ -149,8 +149,8 @@ async fn take_over(cluster: Cluster, key: Key, client: Known) -> Key {
     key
 }
 
-/// Serves clients until this node has none.
-async fn serve(cluster: &Cluster, mut ends: Ends, mut tunnels: Tunnels) {
+/// Serves clients until this node has none, or until the retirement of a CA changes `gateway_key`.
+async fn serve(cluster: &Cluster, mut ends: Ends, mut tunnels: Tunnels, gateway_key: Option<Key>) {
     let ((to, mut waiting), mut buffer) = (mpsc::channel(WAITING_MAX), vec![0; PACKET_BYTES_MAX + 1]);
     let (mut news, mut ticks, begun) = (cluster.ledger.changed(), interval(TICK), Instant::now());
     let (mut clients, mut asking, mut asked) = (BTreeMap::new(), JoinSet::new(), BTreeSet::new());
@@ -176,6 +176,9 @@ async fn serve(cluster: &Cluster, mut ends: Ends, mut tunnels: Tunnels) {
         }
         if news.has_changed().unwrap_or(false) {
             news.mark_unchanged();
+            if cluster.ledger.read(|state| private_key(state, None)) != gateway_key {
+                return;
+            }
             clients = cluster.ledger.read(|state| known(state, cluster.me));
             tunnels.set(&clients.iter().map(|(key, client)| (*key, client.carrier == cluster.me)).collect());
             ends.follow(cluster.me, &clients, &to);
@@ -213,9 +216,11 @@ pub async fn run(cluster: Cluster, overlay: Overlay) {
     let serving = async {
         loop {
             until(&cluster, is_gateway).await;
+            let key = cluster.ledger.read(|state| private_key(state, None));
             match open(&cluster) {
                 Ok((socket, tunnels)) => {
-                    serve(&cluster, Ends { socket, overlay: overlay.clone(), carried: BTreeMap::new() }, tunnels).await;
+                    let ends = Ends { socket, overlay: overlay.clone(), carried: BTreeMap::new() };
+                    serve(&cluster, ends, tunnels, key).await;
                 }
                 Err(why) => {
                     tracing::warn!(why, "this node serves no VPN clients; it is tried again");

@@ -228,6 +228,32 @@ pub struct StandingV1 {
 /// Current version of it.
 pub type Standing = StandingV1;
 
+/// A change in the health of a sink.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum SinkEventV1 {
+    /// The sink rejected messages, which are not retried.
+    Dropped { count: u64, reason: String },
+    /// The sink rejected its latest test for this reason.
+    TestDropped(String),
+    /// The reporting node fails to send logs, or has recovered.
+    LogError(Option<String>),
+}
+/// Current version of a sink event.
+pub type SinkEvent = SinkEventV1;
+
+/// A node's report about a sink.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct SinkReportV1 {
+    /// The sink.
+    pub key: PolicyKeyV1,
+    /// The sink's revision. A report about an older one is ignored.
+    pub revision: u64,
+    /// The change.
+    pub event: SinkEventV1,
+}
+/// Current version of a sink report.
+pub type SinkReport = SinkReportV1;
+
 /// A request about policies or usage.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum PolicyAskV1 {
@@ -245,6 +271,8 @@ pub enum PolicyAskV1 {
     Carry { client: PolicyKeyV1, revision: u64 },
     /// Makes a network on a LAN.
     Attach { key: PolicyKeyV1, interface: String, subnets: Vec<Subnet>, mtu: u16 },
+    /// Updates the health of sinks.
+    Report(Vec<SinkReportV1>),
 }
 /// Current version of such a request.
 pub type PolicyAsk = PolicyAskV1;
@@ -253,7 +281,7 @@ impl PolicyAskV1 {
     /// Name of the request in the audit.
     pub fn verb(&self) -> &'static str {
         match (self, self.key().map(|key| key.kind)) {
-            (PolicyAsk::Note(_), _) => "note-policies",
+            (PolicyAsk::Note(_) | PolicyAsk::Report(_), _) => "note-policies",
             (PolicyAsk::Test(_), _) => "test-sink",
             (PolicyAsk::Carry { .. }, _) => "carry-vpn-client",
             (PolicyAsk::Delete(_), Some(PolicyKind::Client)) => "delete-vpn-client",
@@ -284,7 +312,7 @@ impl PolicyAskV1 {
         match self {
             PolicyAsk::Put { key, .. } | PolicyAsk::Delete(key) | PolicyAsk::Test(key) => Some(key),
             PolicyAsk::Attach { key, .. } => Some(key),
-            PolicyAsk::Note(_) | PolicyAsk::Usage { .. } | PolicyAsk::Carry { .. } => None,
+            PolicyAsk::Note(_) | PolicyAsk::Usage { .. } | PolicyAsk::Carry { .. } | PolicyAsk::Report(_) => None,
         }
     }
 

@@ -115,6 +115,7 @@ impl ServiceAskV1 {
             ServiceAskV1::Change { change: ServiceChange::RollBack(_), .. } => "roll-back-service",
             ServiceAskV1::Change { change: ServiceChange::Resume, .. } => "resume-service",
             ServiceAskV1::Change { change: ServiceChange::Run, .. } => "run-job",
+            ServiceAskV1::Change { change: ServiceChange::RotateToken, .. } => "rotate-service-token",
             ServiceAskV1::Delete { .. } => "delete-service",
             ServiceAskV1::Tend(_) => "tend-service",
         }
@@ -126,6 +127,7 @@ impl ServiceAskV1 {
             ServiceAskV1::Create(order) | ServiceAskV1::Change { change: ServiceChange::Spec(order), .. } => {
                 order.spec.machine.options.needs_level().max(3)
             }
+            ServiceAskV1::Change { change: ServiceChange::RotateToken, .. } => crate::limits::TOKEN_ROTATION_LEVEL,
             _ => 3,
         }
     }

@@ -5,6 +5,8 @@ use fabric::ids::MachineId;
 use fabric::model::{BackupPlan, Limit, Name};
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::ca::{CA_ROTATION_LEVEL, CaCommand};
+
 /// A request about settings.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum SettingAskV1 {
@@ -46,6 +48,8 @@ pub enum SettingAskV1 {
         /// The time of this entry, Unix milliseconds.
         time_ms: u64,
     },
+    /// A step of a CA rotation.
+    Ca(Box<CaCommand>),
 }
 /// Current version of what is asked.
 pub type SettingAsk = SettingAskV1;
@@ -63,6 +67,7 @@ impl SettingAskV1 {
             SettingAskV1::BackedUp { made_ms: Some(_), .. } => "back-up",
             SettingAskV1::BackedUp { made_ms: None, .. } => "miss-backup",
             SettingAskV1::CorrectTime { .. } => "correct-time",
+            SettingAskV1::Ca(command) => command.verb(),
         }
     }
 
@@ -74,6 +79,7 @@ impl SettingAskV1 {
             SettingAskV1::Rebalance { machines, .. } => count(machines.len(), "machine"),
             SettingAskV1::BackUp { .. } | SettingAskV1::BackedUp { .. } => "the cluster".to_owned(),
             SettingAskV1::CorrectTime { .. } => "the cluster".to_owned(),
+            SettingAskV1::Ca(command) => command.about(),
         }
     }
 
@@ -82,6 +88,7 @@ impl SettingAskV1 {
         match self {
             SettingAskV1::BackUp { .. } | SettingAskV1::BackedUp { .. } => 4,
             SettingAskV1::CorrectTime { .. } => crate::time::TIME_LEVEL,
+            SettingAskV1::Ca(_) => CA_ROTATION_LEVEL,
             _ => 3,
         }
     }

@@ -72,7 +72,7 @@ fn samples() -> Vec<Command> {
     let of_tenants = samples_of_services().into_iter().chain(samples_of_doors()).chain(samples_of_secrets());
     let troubles = [trouble("db", true), trouble("db", false)];
     let others = samples_of_settings().into_iter().chain(troubles).chain(samples_of_level_4());
-    commands.into_iter().chain(of_tenants).chain(others).chain(samples_of_level_5()).collect()
+    commands.into_iter().chain(of_tenants).chain(others).chain(samples_of_level_5()).chain([sink_report()]).collect()
 }
 
 fn samples_of_level_4() -> impl Iterator<Item = Command> {
@@ -81,6 +81,16 @@ fn samples_of_level_4() -> impl Iterator<Item = Command> {
         .chain(samples_of_deployments())
         .chain(samples_of_walls())
         .chain(samples_of_policies())
+}
+
+fn sink_report() -> Command {
+    let events = [
+        SinkEvent::Dropped { count: 2, reason: "too old".into() },
+        SinkEvent::TestDropped("unroutable".into()),
+        SinkEvent::LogError(None),
+    ];
+    let report = |event| SinkReport { key: PolicyKey::new(PolicyKind::Sink, None, "chat"), revision: 7, event };
+    Command::Policy(Box::new(PolicyAsk::Report(events.map(report).to_vec())))
 }
 
 fn retained_content() -> RestoreKept {
@@ -126,8 +136,17 @@ fn samples_of_level_5() -> impl Iterator<Item = Command> {
         origin(OriginChange::Claim { project: "shop".into(), sources: vec!["data".into()] }),
         origin(OriginChange::Manifest { offset: 1, total_bytes: 3, bytes: vec![7, 8] }),
     ];
+    let change = Box::default();
+    let dedicated = wall(WallAsk::RequireDedicated { required: true, tenant: name("sub"), change, expected_revision });
+    let rotation = [
+        CaCommand::Rotate(ca(2)),
+        CaCommand::Confirm { revision: 7, nodes: vec![node_id(2)] },
+        CaCommand::Retire { ca: Digest([1; 32]), force: true },
+    ];
     let correction = Command::Setting(Box::new(SettingAsk::CorrectTime { time_ms: 9 }));
-    volumes.into_iter().map(|command| Command::Volume(Box::new(command))).chain([correction])
+    let token = change_service("web", ServiceChange::RotateToken);
+    let volumes = volumes.into_iter().map(|command| Command::Volume(Box::new(command)));
+    volumes.chain([token]).chain([dedicated, correction]).chain(rotation.map(Command::from))
 }
 
 fn samples_of_services() -> Vec<Command> {
@@ -419,7 +438,13 @@ create-snapshot 42ce5bf56b
 restore-volume f23e3a75fe
 set-volume-origin 6c431ee2bb
 set-volume-origin e3c8390cf5
+rotate-service-token a57c179123
+require-dedicated-nodes 8e69dcc29c
 correct-time d18aa88730
+rotate-ca a91e07bf06
+install-ca b181ba2bd6
+retire-ca 03e3222a2b
+note-policies 645b2d141f
 ";
 
 #[test]

@@ -128,6 +128,17 @@ pub enum WallAskV1 {
         /// How.
         by: Entrance,
     },
+    /// Sets whether a tenant requires dedicated nodes.
+    RequireDedicated {
+        /// The new setting.
+        required: bool,
+        /// The tenant.
+        tenant: Name,
+        /// Other changes to apply in the same entry.
+        change: Box<TenantChange>,
+        /// See [`super::CommandV1`].
+        expected_revision: Option<u64>,
+    },
 }
 /// Current version of what is asked.
 pub type WallAsk = WallAskV1;
@@ -139,6 +150,8 @@ impl WallAskV1 {
             WallAsk::Create { .. } => "create-tenant",
             WallAsk::Change { .. } => "update-tenant",
             WallAsk::Dedicate { .. } => "dedicate-node",
+            WallAsk::RequireDedicated { required: true, .. } => "require-dedicated-nodes",
+            WallAsk::RequireDedicated { required: false, .. } => "allow-shared-nodes",
             WallAsk::Door { .. } => "note-door",
             WallAsk::Claim { .. } => "add-domain",
             WallAsk::Lapse { .. } => "lose-proof",
@@ -154,6 +167,7 @@ impl WallAskV1 {
     pub fn subject(&self) -> (Option<&Name>, String) {
         match self {
             WallAsk::Create { tenant, .. } | WallAsk::Change { tenant, .. } => (Some(tenant), tenant.to_string()),
+            WallAsk::RequireDedicated { tenant, .. } => (Some(tenant), tenant.to_string()),
             WallAsk::Dedicate { node, .. } | WallAsk::Door { node, .. } => (None, node.to_string()),
             WallAsk::Claim { tenant, host, .. }
             | WallAsk::Lapse { tenant, host }

@@ -1,5 +1,6 @@
 //! The ledger's records that front doors need: targets of domains, and certificates.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use fabric::ids::{Digest, MachineId, NodeId};
@@ -78,6 +79,21 @@ fn leads_to(service: &ServiceRecord, machine: MachineId) -> impl Iterator<Item =
     })
 }
 
+/// The hosts that require a login, each with the tenant that serves it, sorted.
+fn required_logins(state: &State, leads: &[Lead]) -> Vec<LoginV1> {
+    let mut by_host: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    for login in state.policies_of(PolicyKind::Door) {
+        by_host.entry(&login.key.name).or_default().push(login);
+    }
+    let mut required = BTreeSet::new();
+    for lead in leads {
+        if by_host.get(lead.host.as_str()).into_iter().flatten().any(|login| state.login_applies(login, &lead.tenant)) {
+            required.insert((lead.tenant.clone(), lead.host.clone()));
+        }
+    }
+    required.into_iter().map(|(tenant, host)| LoginV1(tenant, host)).collect()
+}
+
 /// All records that front doors need.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Doors {
@@ -127,11 +143,11 @@ impl Doors {
             CaKeys::With => account.clone(),
             CaKeys::Without => AcmeAccount { credentials: None, ..account.clone() },
         };
-        let logins = state.policies_of(PolicyKind::Door);
+        let leads: Vec<Lead> = leads.chain(asleep).chain(between).collect();
         Doors {
             at,
-            logins: logins.filter_map(|it| Some(LoginV1(it.key.tenant.clone()?, it.key.name.clone()))).collect(),
-            leads: leads.chain(asleep).chain(between).collect(),
+            logins: required_logins(state, &leads),
+            leads,
             certificates: state.certificates.values().map(certificate).collect(),
             accounts: state.accounts.values().map(account).collect(),
         }

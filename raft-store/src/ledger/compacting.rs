@@ -2,10 +2,11 @@
 
 use std::sync::Weak;
 
+use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
-use super::Inner;
+use super::{Inner, Ledger, LedgerError};
 use crate::store::Raft;
 use crate::tuning::{ENTRY_BYTES, LOG_GROWTH_STEP, SNAPSHOT_TIMEOUT};
 
@@ -42,4 +43,44 @@ async fn compact(raft: &Raft, is_witness: bool) -> Option<bool> {
         raft.trigger().purge_log(last.index).await.ok()?;
     }
     Some(true)
+}
+
+impl Ledger {
+    /// Saves a snapshot that includes entry `index`, so that a restart cannot return to an earlier state, and drops the log
+    /// up to `purge_to`. A node outside Raft only waits for the entry.
+    ///
+    /// # Errors
+    /// When the entry or the snapshot is late, or the ledger has stopped.
+    pub fn checkpoint(&self, index: u64, purge_to: Option<u64>) -> BoxFuture<'_, Result<(), LedgerError>> {
+        Box::pin(async move {
+            self.wait_applied(index).await?;
+            let status = self.status();
+            if ![status.voters, status.standbys, status.witnesses].concat().contains(&self.node()) {
+                return Ok(());
+            }
+            checkpoint(&self.inner.raft, index, purge_to).await.ok_or(LedgerError::Timeout { after: SNAPSHOT_TIMEOUT })
+        })
+    }
+}
+
+async fn checkpoint(raft: &Raft, index: u64, purge_to: Option<u64>) -> Option<()> {
+    let deadline = tokio::time::Instant::now() + SNAPSHOT_TIMEOUT;
+    loop {
+        let now = raft.metrics().borrow_watched().clone();
+        if now.snapshot.is_some_and(|last| last.index >= index) {
+            break;
+        }
+        if tokio::time::Instant::now() >= deadline {
+            return None;
+        }
+        // openraft ignores the trigger while it builds a snapshot, which may be too old.
+        if now.last_applied.is_some_and(|last| last.index >= index) {
+            raft.trigger().snapshot().await.ok()?;
+        }
+        tokio::time::sleep(crate::tuning::RETRY_MAX).await;
+    }
+    match purge_to {
+        Some(index) => raft.trigger().purge_log(index).await.ok(),
+        None => Some(()),
+    }
 }

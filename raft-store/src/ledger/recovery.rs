@@ -367,6 +367,7 @@ pub fn restore<'a>(
         let gone: BTreeSet<NodeId> = state.nodes.keys().copied().filter(|node| *node != founder.id).collect();
         let (term, index) = (next_epoch(term), next_epoch(state.settings.index));
         state.nodes.insert(founder.id, NodeRecord { admitted_ms: now_ms, revision: index, ..founder.clone() });
+        state.mark_pending_ca(founder.id);
         let last = begin_epoch(&mut state, &Actor::fabric(founder.id), &gone, (term, index), now_ms)
             .map_err(|refusal| StartError::Halted(refusal.message))?;
         let data = encode_state(&state, CaKeys::With).await;

@@ -170,7 +170,7 @@ impl Inner {
         let poll = self.poll_voters(start).await;
         let (offset_ms, created_ms) = {
             let state = &self.shared.read().state;
-            (state.stamp_offset_ms(), state.cas.values().map(|ca| ca.added_ms).min().unwrap_or(0))
+            (state.stamp_offset_ms(), state.founded_ms())
         };
         let now = self.clock.boottime();
         let elapsed_ms = now.saturating_sub(start).as_millis() as u64;

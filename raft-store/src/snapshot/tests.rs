@@ -21,6 +21,7 @@ fn small() -> State {
         revision: 6,
     };
     state.tenants.insert(tenant.name.clone(), tenant);
+    state.rebuild_index();
     state
 }
 
@@ -74,6 +75,7 @@ fn every_kind_of_record_comes_back() {
     world.ok(Command::CreateTenant { name: name("gone"), parent: Some(name("default")), quota: Default::default() });
     world.ok(Command::DeleteTenant { name: name("gone"), expected_revision: None });
     world.ok(access(AccessAsk::CreateToken(api_token(1, Some("default"), AccessRole::Viewer))));
+    world.ok(certify("default", "b.example", CertificateAsk::Order { thumbprint: "t".into(), for_ms: 1 }));
     let (actor, key) = (Actor::fabric(node_id(1)), Some(IdempotencyKey([1; 16])));
     world.ask_as(actor, key, put_image("default", "other", 2)).unwrap();
 
@@ -114,12 +116,13 @@ fn has_every_kind_of_record(state: State) {
         walls,
         domains,
         policies,
-        metering: Metering { lines, batches, heirs, waiting },
+        metering: Metering { lines, batches, heirs, waiting, acme_orders },
         audit,
         idempotency,
         idempotency_order,
         index: _,
     } = state;
+    assert_eq!(acme_orders.0.len(), 1);
     let counts = [cas.len(), nodes.len(), absences.len(), placed.len(), tombstones.len(), tokens.len(), tenants.len()];
     let more = [images.len(), networks.len(), machines.len(), services.len(), volumes.len(), volume_origins.len()];
     let told = [audit.len(), idempotency.len(), idempotency_order.len()];

@@ -236,15 +236,19 @@ impl State {
             Access(ask) => self.subject_of_access(ask),
             Policy(ask) => (ask.key().and_then(|key| key.tenant.clone()), ask.about()),
             Deploy(deploy) => (Some(deploy.key.tenant.clone()), deploy.about()),
-            Wall(ask) => match (&**ask, ask.subject()) {
-                // The entry belongs to no tenant, since tenants must not learn the names of nodes or of other tenants.
-                (WallAsk::Dedicate { node, tenant }, _) => {
-                    (None, self.name_of_node(*node) + &self.dedication_audit_suffix(*node, tenant.as_ref()))
-                }
-                (WallAsk::Door { node, .. }, _) => (None, self.name_of_node(*node)),
-                (_, (tenant, about)) => (tenant.cloned(), about),
-            },
+            Wall(ask) => self.subject_of_tenancy_command(ask),
             RevokeToken { .. } | SetFeatureLevel { .. } | AddCa { .. } => (None, command.about()),
+        }
+    }
+
+    fn subject_of_tenancy_command(&self, ask: &WallAsk) -> Subject {
+        match (ask, ask.subject()) {
+            // The entry belongs to no tenant, since tenants must not learn the names of nodes or of other tenants.
+            (WallAsk::Dedicate { node, tenant }, _) => {
+                (None, self.name_of_node(*node) + &self.dedication_audit_suffix(*node, tenant.as_ref()))
+            }
+            (WallAsk::Door { node, .. }, _) => (None, self.name_of_node(*node)),
+            (_, (tenant, about)) => (tenant.cloned(), about),
         }
     }
 

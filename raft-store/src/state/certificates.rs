@@ -161,7 +161,18 @@ impl State {
             revision,
         };
         let mut record = known.map_or_else(blank, |known| (**known).clone());
-        record.take(node, now_ms, ask)?;
+        let is_idle = !record.given && record.order.as_ref().is_none_or(|order| order.until_ms <= now_ms);
+        match ask {
+            // The order was refused for the tenant's share. That raises an alert, but does not lengthen later back-offs.
+            CertificateAsk::Fail { reason, back_off_ms } if is_idle && self.check_acme_share(tenant).is_err() => {
+                (record.trouble, record.failures) = (Some(clip(reason, REASON_BYTES_MAX)), record.failures.max(1));
+                record.not_before_ms = now_ms.saturating_add((*back_off_ms).min(BACK_OFF_MAX.as_millis() as u64));
+            }
+            _ => record.take(node, now_ms, ask)?,
+        }
+        if matches!(ask, CertificateAsk::Order { .. }) {
+            self.charge_acme_order(tenant)?;
+        }
         record.revision = revision;
         self.certificates.insert(key, Arc::new(record));
         Ok(Outcome::Done { revision })

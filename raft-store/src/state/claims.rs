@@ -110,9 +110,9 @@ pub(crate) struct Index {
     /// Deployments with an order that is under way.
     pub deploying: OrdSet<DeploymentKey>,
     /// What each tenant has.
-    pub tallies: OrdMap<Name, super::tally::Tally>,
-    /// Bytes of the records of all tenants.
-    pub all_bytes: u64,
+    pub tallies: OrdMap<Name, super::resources::Tally>,
+    /// The use of all tenants together.
+    pub totals: super::resources::Tally,
     /// The tenants of dedicated nodes.
     pub dedicated: OrdMap<NodeId, Name>,
 }

@@ -31,7 +31,7 @@ const STEPS_MAX: usize = 4_096;
 /// Most bytes of the notes of an order that has ended, and of the message of its error.
 pub const NOTES_BYTES_MAX: usize = 16 << 10;
 /// Most deployments of all tenants together.
-const DEPLOYMENTS_MAX: usize = 10_000;
+pub(super) const DEPLOYMENTS_MAX: usize = 10_000;
 /// A deployment without versions is kept this long after its last order, so that clients learn how that has ended.
 const ENDED_KEPT_MS: u64 = 3_600_000;
 

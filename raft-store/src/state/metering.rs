@@ -1,5 +1,6 @@
 //! Sums of usage by month, tenant and thing. Records of single hours stay only until sinks have got them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fabric::ids::NodeId;
@@ -10,6 +11,7 @@ use imbl::{OrdMap, Vector};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::State;
+use super::resources::Resource;
 use crate::codes;
 use crate::command::Topic;
 
@@ -20,7 +22,7 @@ pub const USAGE_MONTHS_MAX: usize = 14;
 /// A record that claims to be older than this, or of the future, counts for the present month.
 const AGE_HOURS_MAX: u64 = 366 * 24;
 /// Lines of one tenant in one month, and of all. Further things share a line.
-const LINES_MAX: [usize; 2] = [2_000, 300_000];
+pub(super) const LINES_MAX: [usize; 2] = [2_000, 300_000];
 /// Records that wait for sinks.
 const WAITING_MAX: usize = 50_000;
 /// Deleted tenants that are remembered.
@@ -83,6 +85,12 @@ pub struct ClosedUsageV1 {
 
 records!(BillLineV1 = (577, 1), LastBatchV1 = (578, 1), ClosedUsageV1 = (579, 1), HeirV1 = (590, 1));
 
+/// Recent ACME orders, each with its top-level tenant and its stamp.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct AcmeOrdersV1(pub Vec<(Name, u64)>);
+
+records!(AcmeOrdersV1 = (632, 1));
+
 /// All that the ledger has of usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Metering {
@@ -94,6 +102,8 @@ pub struct Metering {
     pub heirs: OrdMap<Name, (Name, u64)>,
     /// Records that a sink has not got yet, oldest first.
     pub waiting: Vector<Arc<ClosedUsageV1>>,
+    /// Orders that count towards the tenants' shares of the ACME account.
+    pub acme_orders: Arc<AcmeOrdersV1>,
 }
 
 impl Metering {
@@ -130,6 +140,7 @@ impl Metering {
                 self.add(key.inherited(parent), &amounts);
             }
         }
+        Arc::make_mut(&mut self.acme_orders).0.retain(|(payer, _)| payer != tenant);
         let wards = self.heirs.iter().filter(|(_, (heir, _))| heir == tenant).map(|(gone, _)| gone.clone());
         for gone in wards.chain([tenant.clone()]).collect::<Vec<_>>() {
             match parent {
@@ -159,6 +170,20 @@ impl State {
         }
     }
 
+    /// Frees a slot in a full list of deleted tenants, at the expense of the tenant that has deleted the most.
+    pub(super) fn trim_heirs(&mut self) {
+        let heirs = &self.metering.heirs;
+        if !self.has_shares() || heirs.len() < HEIRS_MAX {
+            return;
+        }
+        let mut counts: BTreeMap<&Name, usize> = BTreeMap::new();
+        heirs.values().for_each(|(heir, _)| *counts.entry(heir).or_default() += 1);
+        let oldest = heirs.iter().max_by_key(|(_, (heir, at_ms))| (counts[heir], std::cmp::Reverse(*at_ms)));
+        if let Some(deleted) = oldest.map(|(deleted, _)| deleted.clone()) {
+            self.metering.heirs.remove(&deleted);
+        }
+    }
+
     pub(super) fn take_usage(&mut self, node: NodeId, batch: u64, records: &[UsageRecord]) -> Result<(), Refusal> {
         let is_text = |text: &String| text.len() <= TEXT_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
         let is_valid = |it: &UsageRecord| it.tenant.is_valid() && is_text(&it.source) && is_text(&it.name);
@@ -173,7 +198,12 @@ impl State {
             super::retain(&mut self.metering.batches, |node, _| nodes.contains_key(node));
         }
         for record in records {
-            self.metering.add(self.line_of(record), &record.amounts);
+            let mut key = self.line_of(record);
+            let is_full = |tenant: Name| self.check_one_more(&tenant, Resource::UsageLines).is_err();
+            if self.has_shares() && !self.metering.lines.contains_key(&key) && key.tenant.parse().is_ok_and(is_full) {
+                key.name = OTHERS.to_owned();
+            }
+            self.metering.add(key, &record.amounts);
         }
         let (index, sent) = (self.revision(), self.least_cursor(&[Topic::Usage]).unwrap_or(u64::MAX));
         let metering = &mut self.metering;
@@ -182,8 +212,12 @@ impl State {
         }
         metering.waiting.push_back(Arc::new(ClosedUsageV1 { index, records: records.to_vec() }));
         let mut count: usize = metering.waiting.iter().map(|closed| closed.records.len().max(1)).sum();
-        while metering.waiting.front().is_some_and(|oldest| oldest.index <= sent || count > WAITING_MAX) {
-            count -= metering.waiting.pop_front().map_or(0, |oldest| oldest.records.len().max(1));
+        while self.metering.waiting.front().is_some_and(|oldest| oldest.index <= sent || count > WAITING_MAX) {
+            let Some(oldest) = self.metering.waiting.pop_front() else { break };
+            count -= oldest.records.len().max(1);
+            if oldest.index > sent {
+                self.count_evicted_usage(&oldest);
+            }
         }
         Ok(())
     }

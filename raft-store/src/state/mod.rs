@@ -6,16 +6,20 @@
 //! [`claims`]; [`invariants`] recomputes it and compares.
 
 mod access;
+mod acme;
 mod audit;
 mod authorize;
 mod certificates;
 mod claims;
 mod clock;
 mod cluster;
+mod dedication;
 mod deployments;
 mod disks;
+mod domain_logins;
 mod domains;
 mod eligibility;
+pub mod encryption;
 mod groups;
 mod images;
 mod invariants;
@@ -23,15 +27,21 @@ mod machines;
 mod metering;
 mod moving;
 mod networks;
+mod node_locks;
 mod nodes;
 mod origins;
 mod placing;
 mod policies;
 mod reach;
 mod records;
+mod resources;
+mod rotation;
 mod secrets;
+mod service_tokens;
 mod services;
 mod settings;
+mod shares;
+mod sinks;
 mod table;
 mod tally;
 mod tenants;
@@ -59,17 +69,20 @@ pub use certificates::*;
 pub use claims::{NodeClaims, Usage};
 pub use deployments::*;
 pub use disks::DISK_AWAY;
+pub use domain_logins::INHERITED_LOGIN_LEVEL;
 pub use domains::{DomainRecord, DomainRecordV1};
 pub use eligibility::{Ineligible, Purpose};
 pub use groups::Company;
 pub use metering::*;
 pub use moving::KeyedMove;
+pub use node_locks::NODE_LOCKS_LEVEL;
 pub use origins::{VolumeOrigin, VolumeOriginV1};
 pub use placing::{move_id_for, unsettled};
 pub use policies::*;
 pub use reach::{FLOATING_MACHINES_MAX, GATEWAYS_MAX, ROUTES_MAX, VPN_CLIENTS_MAX};
 pub use records::*;
 pub use secrets::*;
+pub use sinks::{LogError, SINK_HEALTH_LEVEL, SinkHealth};
 pub use table::Table;
 pub use troubles::*;
 pub use volumes::impact::RemovalImpact;
@@ -190,6 +203,7 @@ impl State {
         let result = self
             .authorize(&envelope.actor, &envelope.command)
             .and_then(|()| self.check_level(&envelope.command))
+            .and_then(|()| self.check_ca_key(&envelope.command))
             .and_then(|()| self.check_alone(&envelope.command))
             .and_then(|()| self.execute_within_walls(&entry, envelope));
         self.remember(entry.index, envelope, &result);
@@ -211,8 +225,8 @@ impl State {
                 self.create_token(*id, *secret_hash, *role, *uses, *ttl_ms)
             }
             RevokeToken { id } => self.revoke_token(*id),
-            AdmitNode { token, secret_hash, node } => self.admit_node(*token, *secret_hash, node),
-            UpdateNode { node, patch, expected_revision } => self.update_node(*node, patch, *expected_revision),
+            AdmitNode { token, secret_hash, node } => self.join_node(*token, *secret_hash, node),
+            UpdateNode { node, patch, expected_revision } => self.update_node(actor, *node, patch, *expected_revision),
             RemoveNode { node, tombstone, force, expected_revision } => {
                 self.remove_node(*node, tombstone, *force, *expected_revision)
             }

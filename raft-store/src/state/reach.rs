@@ -228,7 +228,8 @@ impl State {
             return;
         }
         let (policy, by, revision) = (Policy::Routes(routes), key.tenant.clone(), self.revision());
-        self.policies.insert(key.clone(), Arc::new(PolicyRecord { key, policy, by, mark: 0, trouble: None, revision }));
+        let record = PolicyRecord { key, policy, by, mark: 0, trouble: None, revision, health: Default::default() };
+        self.policies.insert(record.key.clone(), Arc::new(record));
     }
 
     /// After a list of routes was set: makes the lists of the tenant's other networks agree with it.

@@ -36,9 +36,37 @@ pub struct LaterSettings {
     /// Workers that were admitted as witnesses.
     #[serde(skip_serializing_if = "std::collections::BTreeSet::is_empty")]
     pub witnesses: std::collections::BTreeSet<NodeId>,
+    /// Workers that cordoned themselves and may undo it.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub self_cordoned: BTreeSet<NodeId>,
+    /// Nodes whose zone an operator has set.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub locked_zones: BTreeSet<NodeId>,
+    /// Nodes whose labels an operator has set.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub locked_labels: BTreeSet<NodeId>,
+    /// Tenants whose machines are never scheduled on shared nodes.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub require_dedicated: BTreeSet<Name>,
     /// The latest corrections of cluster time, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub time_corrections: Vec<TimeCorrection>,
+    /// The last change of the CAs; `None` before the first rotation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ca_rotation: Option<CaRotation>,
+}
+
+/// A change of the trusted CAs: the start of a rotation, or the retirement of the old CA.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct CaRotation {
+    /// Ledger index of the change.
+    pub revision: u64,
+    /// Nodes that have not confirmed it. May include removed nodes.
+    pub pending: BTreeSet<NodeId>,
+    /// Join tokens that pin the old CA.
+    pub old_tokens: Vec<TokenId>,
+    /// When the cluster's first CA was created, Unix milliseconds.
+    pub founded_ms: u64,
 }
 
 /// A correction of cluster time.

@@ -26,6 +26,7 @@ impl State {
                 self.limit_tenant(tenant, limits, *expected_revision)
             }
             SettingAsk::CorrectTime { time_ms } => Ok(self.correct_time(*time_ms)),
+            SettingAsk::Ca(command) => self.change_ca(command),
             SettingAsk::Balance { after_ms } => self.set_balancing(*after_ms),
             SettingAsk::Rebalance { machines, .. } => self.rebalance(machines),
             SettingAsk::BackUp { plan } => {

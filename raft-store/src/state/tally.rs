@@ -243,6 +243,14 @@ impl State {
         for (tenant, tally) in old {
             self.adjust_tallies(before.lineage(&tenant), tally, Tally::minus);
         }
+        // A deleted volume outlives its tenant while its node is down. It must count for the current ancestors of that
+        // name, as it does on a replica that rebuilds its index from a snapshot.
+        let added_or_removed = changes(&before.tenants, &self.tenants).filter_map(|(old, new)| old.xor(new));
+        for name in added_or_removed.map(|tenant| tenant.name.clone()).collect::<Vec<_>>() {
+            let remaining = self.tally(&name);
+            self.adjust_tallies(before.lineage(&name), remaining, Tally::minus);
+            self.adjust_tallies(self.lineage(&name), remaining, Tally::plus);
+        }
         for (tenant, tally) in &new {
             self.adjust_tallies(self.lineage(tenant), *tally, Tally::plus);
         }

@@ -97,6 +97,9 @@ impl State {
         let more_cpu = u64::from(wanted.cpu_millis.saturating_sub(has.cpu_millis));
         let more_memory = wanted.memory_bytes.saturating_sub(has.memory_bytes);
         for node in reservations(placement).chain([placement.node]).filter(|node| self.nodes.contains_key(node)) {
+            if more_cpu > 0 || more_memory > 0 {
+                self.check_growth_in_pool(machine, node)?;
+            }
             let free = self.free(node);
             let (field, more, left) = if more_memory > free.memory_bytes {
                 ("memory", words::bytes(more_memory, true), words::bytes(free.memory_bytes, false))

@@ -36,7 +36,7 @@ use crate::codes;
 use crate::command::{Outcome, VolumeCommand};
 
 /// Most volumes, including snapshots.
-const VOLUMES_MAX: usize = 20_000;
+pub(super) const VOLUMES_MAX: usize = 20_000;
 /// From this feature level on, a machine's new volumes get as many copies as its disk.
 const INHERITED_COPIES_LEVEL: u32 = 5;
 

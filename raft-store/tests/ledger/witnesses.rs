@@ -1,6 +1,7 @@
 //! Two voters and a witness, which votes on entries that it cannot read.
 
 use fabric::model::Role;
+use raft_store::command::{CA_ROTATION_LEVEL, Ca, CaCommand, Command};
 
 use crate::common::{Cluster, eventually, id_of, name, run, tenant};
 
@@ -76,4 +77,41 @@ fn a_voter_that_lacks_more_than_the_witness_has_kept_waits_for_the_other_one() {
         cluster.start(leader).await.unwrap();
         eventually("it catches up", || cluster.read(other, |state| (state.tenants.len() > 900).then_some(()))).await;
     });
+}
+
+#[test]
+fn a_voter_catches_up_from_the_witness_across_a_ca_retirement() {
+    for misses_retirement in [false, true] {
+        run(async move {
+            let mut cluster = Cluster::of_two().await;
+            seat(&cluster).await;
+            let leader = cluster.leader().await;
+            let other = 1 - leader;
+            cluster.write(leader, Command::SetFeatureLevel { level: CA_ROTATION_LEVEL }).await.unwrap();
+            for number in 0..40 {
+                cluster.write(leader, tenant(number)).await.unwrap();
+            }
+            let old = cluster.read(leader, |state| *state.current_ca().unwrap().0);
+            let rotate = CaCommand::Rotate(Ca { cert_der: vec![3; 64], key_pkcs8: vec![4; 64] });
+            let revision = cluster.write(leader, rotate.into()).await.unwrap();
+            cluster.ledger(other).checkpoint(revision, None).await.unwrap();
+            let confirm = CaCommand::Confirm { revision, nodes: (1..=3).map(id_of).collect() };
+            cluster.write(leader, confirm.into()).await.unwrap();
+            if misses_retirement {
+                cluster.kill(other).await;
+            }
+            let retired = cluster.write(leader, CaCommand::Retire { ca: old, force: false }.into()).await.unwrap();
+            if misses_retirement {
+                cluster.ledger(WITNESS).checkpoint(retired, Some(revision)).await.unwrap();
+            } else {
+                cluster.ledger(other).checkpoint(retired, None).await.unwrap();
+                cluster.kill(other).await;
+            }
+            cluster.write(leader, tenant(40)).await.unwrap();
+            cluster.kill(leader).await;
+            cluster.start(other).await.unwrap();
+            let has_all = || cluster.read(other, |state| state.tenants.contains_key(&name("t40")).then_some(()));
+            eventually("the other voter has the last write", has_all).await;
+        });
+    }
 }

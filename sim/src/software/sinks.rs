@@ -10,9 +10,9 @@ use raft_store::state::State;
 use smartnode_api::backend::{Backend, SinkBackend, Write};
 use smartnode_api::types::{PutSink, Topic};
 use smartnode_daemon::Node;
-use smartnode_outward::Post;
 use smartnode_outward::forms::Message;
 use smartnode_outward::target::{Commands, Target};
+use smartnode_outward::{Delivery, Post};
 use tokio::time::sleep;
 
 use crate::actor::Boot;
@@ -86,7 +86,7 @@ impl Listener {
 
 #[async_trait]
 impl Post for Listener {
-    async fn send(&self, _: &Target, messages: &[Message]) -> (usize, Option<String>) {
+    async fn send(&self, _: &Target, messages: &[Message]) -> Delivery {
         let is_lost = {
             let got = &mut *self.got();
             for message in messages {
@@ -97,7 +97,8 @@ impl Post for Listener {
             got.attempts.is_multiple_of(LOSES)
         };
         sleep(ANSWER).await;
-        if is_lost { (messages.len() / 2, Some("its answer is lost".to_owned())) } else { (messages.len(), None) }
+        let done = if is_lost { messages.len() / 2 } else { messages.len() };
+        Delivery { done, error: is_lost.then(|| "its answer is lost".to_owned()), ..Delivery::default() }
     }
 
     async fn take_commands(&self, _: &Target, _: Arc<dyn Commands>) -> String {

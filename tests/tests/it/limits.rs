@@ -42,7 +42,8 @@ fn volumes_of_services_and_projects_count(cluster: &Cluster) {
 
 fn each_replica_counts(cluster: &Cluster) {
     let tenant = Tenant::create(cluster, "replicas", "--limit processes=2048");
-    tenant.script("service create web --image base --network none --replicas 4", IDLE).ok();
+    let created = tenant.script("service create web --image base --network none --replicas 4", IDLE).ok();
+    assert!(created.stderr.contains("4096 of 2048 processes"), "{}", created.stderr);
     let service = || cluster.get(0, "/v1/tenants/replicas/services/web").filter(|it| it["machines"][0].is_object());
     let (service, _) = poll::until("the service has machines", service);
     assert_eq!(service["waiting"], "the quota of tenant replicas is exceeded: 3072 of 2048 processes");

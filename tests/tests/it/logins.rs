@@ -4,34 +4,30 @@
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use smartnode_tests::tenants::words;
 use smartnode_tests::web::{Asked, Web};
 use smartnode_tests::{Cluster, Reply, poll, smartnode};
 
+use crate::sso::{ECHO, id_token, jwks};
+
 const HOST: &str = "wiki.example.org";
-/// A server that answers with the head of its request.
-const ECHO: &str = r#"socket(S,2,1,0); bind(S, pack("S n x12",2,80)); listen(S,9);
-    while (accept(C,S)) { $h = ""; while (<C>) { last if /^\r/; $h .= $_ } print C "HTTP/1.0 200 OK\r\n\r\n$h"; close C }"#;
 
 /// The claims that the provider gives the next login; null while it is down.
 type Next = Arc<Mutex<Value>>;
 
 fn provide(next: &Next, asked: &Asked) -> (u16, String) {
-    let (mut claims, issuer) = (next.lock().unwrap().clone(), format!("http://{}", asked.headers["host"]));
+    let (claims, issuer) = (next.lock().unwrap().clone(), format!("http://{}", asked.headers["host"]));
     let answer = match asked.path.as_str() {
         _ if claims.is_null() => return (502, "<html>down</html>".into()),
         "/device" => json!({ "device_code": "d", "user_code": "ABCD", "verification_uri": issuer, "interval": 1 }),
-        "/token" => {
-            (claims["iss"], claims["aud"], claims["exp"], claims["sub"]) =
-                (json!(issuer), json!("lab"), json!(1u64 << 40), json!("7"));
-            json!({ "id_token": format!("h.{}.s", URL_SAFE_NO_PAD.encode(claims.to_string())) })
-        }
+        "/token" => json!({ "id_token": id_token(&issuer, &claims) }),
+        "/keys" => jwks(),
         _ => {
-            let [auth, token, device] = ["auth", "token", "device"].map(|path| format!("{issuer}/{path}"));
-            json!({ "issuer": issuer, "authorization_endpoint": auth, "token_endpoint": token, "device_authorization_endpoint": device })
+            let [auth, token, device, keys] =
+                ["auth", "token", "device", "keys"].map(|path| format!("{issuer}/{path}"));
+            json!({ "issuer": issuer, "authorization_endpoint": auth, "token_endpoint": token,
+                "device_authorization_endpoint": device, "jwks_uri": keys })
         }
     };
     (200, answer.to_string())
@@ -54,7 +50,10 @@ fn a_person_gets_the_role_of_a_group_and_stays_in_while_the_provider_is_down() {
     cluster.lab.start_daemon(0, &["init", "--admin-listen", "10.77.0.1:7421"]).expect("a daemon");
     cluster.wait_ready(0);
     let made = cluster.cli(0, &words("token create --api --role auditor -o json")).ok().json();
-    let login = format!("{} --sso --name far", made["login"].as_str().unwrap().strip_prefix("smartnode ").unwrap());
+    let login = format!(
+        "{} --sso --sso-flow device --name far",
+        made["login"].as_str().unwrap().strip_prefix("smartnode ").unwrap()
+    );
     let laptop = |line: &str| {
         let mut command = cluster.command_on(1, &smartnode().display().to_string());
         command.env("XDG_CONFIG_HOME", cluster.path("home")).env("SMARTNODE_CONTEXT", "far").args(words(line));
@@ -62,7 +61,7 @@ fn a_person_gets_the_role_of_a_group_and_stays_in_while_the_provider_is_down() {
     };
     laptop(&login).expect(3, &["no provider"]);
     let next = with_provider(&cluster, &["guests"]);
-    laptop(&login).expect(4, &["ABCD", "none of your groups"]);
+    laptop(&login).expect(4, &["ABCD", "no grant matches", "guests"]);
     next.lock().unwrap()["groups"] = json!(["guests", "cn=devs"]);
     laptop(&login).expect(0, &["(anna-b): deployer in tenant default"]);
 
@@ -128,7 +127,7 @@ fn a_domain_behind_a_login_lets_members_in_and_tells_programs_who_they_are() {
     let value =
         |key: &str| begun.split(['&', '?', '\r']).find_map(|pair| pair.strip_prefix(key)).expect(&begun).to_owned();
     next.lock().unwrap()["nonce"] = json!(value("nonce="));
-    assert!(ask("/.smartnode/callback?code=c&state=other", &[]).starts_with("HTTP/1.1 403"));
+    assert!(ask("/.smartnode/callback?code=c&state=other", &[]).contains("location: /.smartnode/restart"));
     assert!(ask(&format!("/.smartnode/callback?code=c&state={}", value("state=")), &[]).contains("location: /b\r"));
     *next.lock().unwrap() = Value::Null;
     let seen = ask("/", &[]).to_lowercase();

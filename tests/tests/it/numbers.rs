@@ -44,7 +44,7 @@ fn given() -> (Vec<NumberedType>, Vec<NumberedType>) {
         };
         for module in modules(&files, "lib.rs") {
             kinds.extend(module.code.windows(6).filter_map(|tokens| match tokens {
-                ["const", name, ":", "Kind", "=", number] => Some(given(name, number, "1")),
+                ["const", name, ":", "Kind", "=", number] if *number != "Kind" => Some(given(name, number, "1")),
                 _ => None,
             }));
             for statement in module.code.split(|token| *token == ";") {

@@ -109,6 +109,7 @@ fn hosts_are_added_and_upgraded_in_turn_until_one_fails() {
     let stopped = upgrade("n2 n3 n4");
     stopped.expect_failure("the mirror says 100");
     stopped.expect_failure("stopped at n3");
+    assert_eq!(cluster.get(0, "/v1/nodes/n3").expect("a node")["cordoned"], false, "the update precedes the drain");
     assert_eq!([servers[0].program_bytes(), servers[2].program_bytes()], [before + 1, before]);
     assert!(!servers[2].programs.join("calls").exists());
     assert_eq!(cluster.inspect(0, "web").map(|web| owner(&web)), Some(Some(1)), "it is back");

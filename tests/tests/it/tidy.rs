@@ -176,6 +176,7 @@ fn packages_depend_in_one_direction() {
             "sim",
             "fabric raft-store netvirt runtime storage vm api outward settings member machines traffic backend daemon",
         ),
+        ("tests/fuzz", "compose fabric netvirt storage"),
         ("tests", "fabric raft-store netvirt lab"),
     ];
     let workspace = fs::read_to_string(root().join("Cargo.toml")).unwrap();

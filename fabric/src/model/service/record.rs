@@ -37,7 +37,7 @@ pub type Template = TemplateV1;
 pub struct ServiceMemberV1 {
     /// The machine's name is that of the service with this number.
     pub number: u32,
-    /// Number of the template that it was made from.
+    /// Number of the template that it was made from; 0 if it must be replaced to get a new token.
     pub template: u64,
     /// The node that it was made for, when every node has one machine.
     pub node: Option<NodeId>,
@@ -271,6 +271,18 @@ impl ServiceRecordV1 {
         };
         self.adopt(earlier.machine, earlier.image, now_ms);
         true
+    }
+
+    /// Issues a new token. Machines read their token only when they start, so all of them become outdated.
+    pub fn rotate_token(&mut self, generation: u64, now_ms: u64) {
+        self.options.token_generation = Some(generation);
+        if self.spec.job.is_some() || self.members.is_empty() {
+            return;
+        }
+        self.members.values_mut().for_each(|member| member.template = 0);
+        if matches!(self.rollout.state, RolloutState::Done | RolloutState::RolledBack) {
+            self.rollout = Rollout { state: RolloutState::Running, since_ms: now_ms, reason: None };
+        }
     }
 
     /// Adds a run with the next number, and forgets the oldest runs if there are too many.

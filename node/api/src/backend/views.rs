@@ -180,6 +180,10 @@ pub struct NodeView {
     pub machines: u32,
     /// Volumes whose only good copy it has, as `tenant/name`.
     pub last_copies: Vec<String>,
+    /// The tenant to which the node is dedicated.
+    pub dedicated_to: Option<Name>,
+    /// Set if this is a tenant's last dedicated node.
+    pub removal_warning: Option<String>,
 }
 
 /// A machine: record, owner, observed status.

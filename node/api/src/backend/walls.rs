@@ -23,6 +23,8 @@ pub struct WallChange {
     pub reach: Option<Vec<Subnet>>,
     /// Whether it is guarded.
     pub is_guarded: Option<bool>,
+    /// Whether the tenant requires dedicated nodes. Only for existing tenants.
+    pub require_dedicated: Option<bool>,
 }
 
 fn parsed<T: std::str::FromStr<Err: ToString>>(field: &str, texts: Option<Vec<String>>) -> Result<Option<Vec<T>>> {
@@ -45,7 +47,7 @@ impl WallChange {
         let limits =
             limits.into_iter().map(|(name, most)| Ok((Bound::named(&name).ok_or_else(|| unknown(&name))?, most)));
         let (ports, reach) = (parsed("ports", ports)?, parsed("reach", reach)?);
-        Ok(WallChange { limits: limits.collect::<Result<_>>()?, ports, reach, is_guarded })
+        Ok(WallChange { limits: limits.collect::<Result<_>>()?, ports, reach, is_guarded, require_dedicated: None })
     }
 }
 
@@ -65,6 +67,8 @@ pub trait WallBackend: Send + Sync {
     fn walls(&self, tenant: &Name) -> Walls;
     /// The party of a tenant.
     fn party(&self, tenant: &Name) -> Party;
+    /// Delays or refuses a request with a service token that exceeds the tenant's request rate.
+    async fn pace_service_request(&self, tenant: &Name) -> Result<()>;
     /// Changes a tenant's quota and walls in one entry. With `new`, which has the tenant above it, creates the tenant in that.
     async fn change_walls(
         &self,
@@ -73,8 +77,8 @@ pub trait WallBackend: Send + Sync {
         quota: Vec<Limit>,
         change: WallChange,
     ) -> Result<TenantRecord>;
-    /// Gives a node to a tenant, or back to all.
-    async fn dedicate(&self, write: &Write, node: &str, tenant: Option<Name>) -> Result<()>;
+    /// Gives a node to a tenant, or back to all. Returns warnings about the side effects.
+    async fn dedicate(&self, write: &Write, node: &str, tenant: Option<Name>) -> Result<Vec<String>>;
     /// The domains that a tenant owns, by name.
     async fn owned_domains(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<OwnedDomain>>;
     /// Gives a domain to a tenant: for an operator at once, for others if this node finds its proof.

@@ -65,6 +65,7 @@ impl ServiceBackend for Fake {
             ServiceChange::RollBack(_) => {
                 return Err(Refusal::new(codes::NOT_FOUND, "it has not been updated yet").into());
             }
+            ServiceChange::RotateToken => record.rotate_token(record.revision + 1, 1),
             ServiceChange::Run => return Err(Refusal::new(codes::INVALID, "it is no job").into()),
         }
         if !write.dry_run {

@@ -11,6 +11,9 @@ impl WallBackend for Fake {
     fn party(&self, tenant: &Name) -> Party {
         Party { name: tenant.clone(), per_second: None }
     }
+    async fn pace_service_request(&self, _: &Name) -> Result<()> {
+        Ok(())
+    }
     async fn change_walls(
         &self,
         write: &Write,
@@ -20,8 +23,8 @@ impl WallBackend for Fake {
     ) -> Result<TenantRecord> {
         self.limit_tenant(write, tenant, quota).await
     }
-    async fn dedicate(&self, _: &Write, _: &str, _: Option<Name>) -> Result<()> {
-        Ok(())
+    async fn dedicate(&self, _: &Write, _: &str, _: Option<Name>) -> Result<Vec<String>> {
+        Ok(Vec::new())
     }
     async fn owned_domains(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<OwnedDomain>> {
         Ok(page(std::iter::empty(), query))

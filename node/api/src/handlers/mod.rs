@@ -3,6 +3,7 @@
 pub mod access;
 pub mod apps;
 pub mod backup;
+pub mod ca;
 pub mod chunks;
 pub mod cluster;
 pub mod disks;

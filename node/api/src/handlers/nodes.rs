@@ -15,7 +15,7 @@ use crate::respond::{Accepted, Tagged};
 use crate::rights;
 #[cfg(test)]
 use crate::types::Operation;
-use crate::types::{Answer, BalanceNodes, List, Node};
+use crate::types::{Answer, BalanceNodes, List, Node, UpdateNode};
 
 /// Admitted nodes by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes", tag = "nodes", params(ListParams, ReadParams),
@@ -34,6 +34,30 @@ pub async fn inspect(State(shared): State<Shared>, read: Read, At(node): At<Stri
     rights::cluster_read(&read.caller)?;
     let one = shared.backend.node(&read, &node).await?;
     Ok(Tagged::ok(one.item.record.revision, Answer::of(one)))
+}
+
+/// Set a node's zone or labels. The node cannot override them afterwards.
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/nodes/{node}", tag = "nodes", request_body = UpdateNode,
+    params(WriteParams, ("node" = String, Path)), responses((status = 200, body = Answer<Node>))))]
+pub async fn update(
+    State(shared): State<Shared>,
+    write: Write,
+    At(node): At<String>,
+    Input(update): Input<UpdateNode>,
+) -> Result<Tagged<Answer<Node>>> {
+    rights::operator(&write.caller)?;
+    let one = shared.backend.update_node(&write, &node, update).await?;
+    Ok(Tagged::ok(one.item.record.revision, Answer::of(one)))
+}
+
+/// Move the machines and volumes that a dedication has left outside their tenant's pool. No node is cordoned.
+#[cfg_attr(test, utoipa::path(post, path = "/v1/relocate", tag = "nodes",
+    params(WriteParams, ("node" = Option<String>, Query, description = "Move them only from this node")),
+    responses((status = 202, body = Operation))))]
+pub async fn relocate(State(shared): State<Shared>, write: Write, params: Params) -> Result<Accepted> {
+    rights::operator(&write.caller)?;
+    let node: Option<String> = params.get("node", "a name or id")?;
+    Ok(Accepted(shared.backend.relocate(&write, node.as_deref()).await?.into()))
 }
 
 async fn set_cordon(shared: Shared, write: Write, node: String, cordoned: bool) -> Result<Tagged<Answer<Node>>> {

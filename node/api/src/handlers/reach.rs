@@ -9,6 +9,7 @@ use crate::backend::{Query, Read, Result, Write};
 use crate::extract::{At, Input};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
+use crate::rights;
 use crate::types::{CreateVpnClient, Floating, List, NetworkReach, PutFloating, SetRoutes, VpnClient, parse_name};
 
 /// A tenant's VPN clients by name.
@@ -36,6 +37,7 @@ pub async fn create_client(
     Input(client): Input<CreateVpnClient>,
 ) -> Result<Json<VpnClient>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
+    rights::choose_node(&write.caller, !client.gateways.is_empty())?;
     Ok(Json(shared.backend.create_vpn_client(&write, &tenant, client).await?))
 }
 

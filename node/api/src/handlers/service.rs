@@ -224,6 +224,16 @@ pub async fn resume(State(shared): State<Shared>, write: Write, At(path): At<Nam
     change(shared, write, path, ServiceChange::Resume).await
 }
 
+/// Revoke the token of a service and issue a new one.
+///
+/// A rolling update replaces the machines, which read the token when they start.
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/rotate-token", tag = "services",
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 200, body = Service))))]
+pub async fn rotate_token(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Service>> {
+    change(shared, write, path, ServiceChange::RotateToken).await
+}
+
 /// Run a job once, now.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/run", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),

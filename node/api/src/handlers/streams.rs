@@ -192,6 +192,10 @@ pub(super) async fn logs_by_label(
     }
     let mut logs = Vec::new();
     for name in machines.items.into_iter().filter(|view| view.status.is_some()).map(|view| view.record.name) {
+        // Other machines can carry the label of a service.
+        if rights::item(&*shared.backend, &read.caller, &tenant, ("machine", &name)).is_err() {
+            continue;
+        }
         let lines = shared.backend.logs(read, &tenant, &name, log_query(params)?).await?;
         let named = move |line| LogLine { machine: Some(name.to_string()), ..LogLine::from(line) };
         logs.push(lines.map(move |line| line.map(&named)));
@@ -253,7 +257,7 @@ fn upgrade_of(request: &mut Request) -> Result<OnUpgrade> {
     match request.extensions_mut().remove::<OnUpgrade>() {
         Some(upgrade) if asked => Ok(upgrade),
         _ => Err(Failure::invalid("Upgrade", "absent", format!("this needs an HTTP upgrade to {UPGRADE_PROTOCOL}"))
-            .hint("use the smartnode command")),
+            .hint("use the smartnode command; a reverse proxy must forward the Upgrade and Connection headers")),
     }
 }
 

@@ -85,7 +85,9 @@ pub async fn update(
 ) -> Result<Tagged<Tenant>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
     let limits = update.limits().map_err(|error| not_understood(&error))?;
-    let record = match WallChange::read(update.limits, [update.ports, update.reach], update.guarded)? {
+    let mut change = WallChange::read(update.limits, [update.ports, update.reach], update.guarded)?;
+    change.require_dedicated = update.require_dedicated;
+    let record = match change {
         change if change == WallChange::default() => shared.backend.limit_tenant(&write, &tenant, limits).await?,
         change => shared.backend.change_walls(&write, (&tenant, None), limits, change).await?,
     };

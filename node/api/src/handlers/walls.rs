@@ -10,13 +10,14 @@ use fabric::model::Domain;
 use futures_util::StreamExt;
 
 use super::{Names, Shared, StreamPlace};
-use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input};
+use crate::backend::{DenialQuery, Query, Read, Result, Write};
+use crate::extract::{At, Input, Params};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
+use crate::limits::{DENIALS_DEFAULT, DENIALS_MAX};
 use crate::rights;
-use crate::types::{DedicateNode, List, OwnedDomain, parse_name};
+use crate::types::{DedicateNode, Dedication, DeniedRequest, List, OwnedDomain, parse_name};
 
 fn host(text: &str) -> Result<String> {
     let domain = Domain::parse(text).filter(|domain| domain.path.is_empty() && domain.port.is_none());
@@ -59,17 +60,17 @@ pub async fn release(State(shared): State<Shared>, write: Write, At(path): At<Na
 
 /// Give a node to one tenant, or back to all. Machines stay where they are until they are moved.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/nodes/{node}/tenant", tag = "nodes", request_body = DedicateNode,
-    params(WriteParams, ("node" = String, Path)), responses((status = 200, body = DedicateNode))))]
+    params(WriteParams, ("node" = String, Path)), responses((status = 200, body = Dedication))))]
 pub async fn dedicate(
     State(shared): State<Shared>,
     write: Write,
     At(node): At<String>,
     Input(asked): Input<DedicateNode>,
-) -> Result<Json<DedicateNode>> {
+) -> Result<Json<Dedication>> {
     rights::operator(&write.caller)?;
     let tenant = asked.tenant.as_deref().map(|tenant| parse_name("tenant", tenant)).transpose()?;
-    shared.backend.dedicate(&write, &node, tenant).await?;
-    Ok(Json(asked))
+    let warnings = shared.backend.dedicate(&write, &node, tenant).await?;
+    Ok(Json(Dedication { tenant: asked.tenant, warnings }))
 }
 
 /// The audit, oldest first, as far back as this node has it. Each line has the hash of the one before.
@@ -80,4 +81,21 @@ pub async fn audit(State(shared): State<Shared>, read: Read) -> Result<Response>
     let StreamPlace { permit, ended } = shared.place(&read.caller)?;
     let lines = shared.backend.audit().await?.take_until(ended).inspect(move |_| _ = &permit);
     Ok(([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
+}
+
+/// List the requests that nodes have denied, newest first.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/audit/denied", tag = "events",
+    params(("node" = Option<String>, Query, description = "Query only this node"),
+        ("caller" = Option<String>, Query, description = "Text that the caller or its address must contain"),
+        ("last" = Option<u32>, Query, minimum = 1, maximum = 2000, description = "Number of entries; default 200")),
+    responses((status = 200, body = List<DeniedRequest>))))]
+pub async fn denied(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<List<DeniedRequest>>> {
+    rights::cluster_read(&read.caller)?;
+    let rule = format!("1 to {DENIALS_MAX}");
+    let last = params.get("last", &rule)?.unwrap_or(DENIALS_DEFAULT);
+    if !(1..=DENIALS_MAX).contains(&last) {
+        return Err(Failure::invalid("last", last, rule));
+    }
+    let (node, caller) = (params.get("node", "a name or id")?, params.get("caller", "text")?.unwrap_or_default());
+    Ok(Json(List::of(shared.backend.denials(DenialQuery { node, caller, last }).await?, |_| String::new())))
 }

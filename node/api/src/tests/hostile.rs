@@ -180,3 +180,17 @@ async fn a_second_daemon_does_not_take_the_socket_and_a_dead_one_s_is_taken() {
     let _third = AdminPort::start(config, served.fake.clone()).await.unwrap();
     served.root().get::<Status>("/v1/status").await.unwrap();
 }
+
+#[tokio::test]
+async fn requests_without_a_token_have_a_small_body_and_a_rate() {
+    let served = Served::new().await;
+    let head = "POST /v1/login/finish HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n";
+    let chunks = "1\r\n \r\n".repeat(API_OPEN_BYTES_MAX + 1);
+    let response = served.cut_off(&format!("{head}Transfer-Encoding: chunked\r\n\r\n{chunks}")).await;
+    assert!(response.starts_with("HTTP/1.1 413"), "{response}");
+    let start = tokio::time::Instant::now();
+    for _ in 0..=API_LOGINS_PER_SECOND * (API_BURST.as_secs() + 1) {
+        served.raw(&format!("{head}\r\n")).await;
+    }
+    assert!(start.elapsed() >= Duration::from_secs(1));
+}

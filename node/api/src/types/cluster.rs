@@ -321,7 +321,7 @@ pub enum OperationState {
 pub struct Operation {
     /// Its id.
     pub id: String,
-    /// `move`, `drain`, `balance`, `leave`, `restore`, `move-volume`, `restore-volume`, `follow` (machines move to volumes that their node
+    /// `move`, `drain`, `relocate`, `balance`, `leave`, `restore`, `move-volume`, `restore-volume`, `follow` (machines move to volumes that their node
     /// has lost).
     pub kind: String,
     /// Tenant of what it is about.

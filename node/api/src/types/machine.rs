@@ -277,13 +277,19 @@ pub struct MachineSpec {
     /// A virtual machine sees all features of its host's processor. It moves live only between equal ones then.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_cpu: bool,
+    /// CPU model of a virtual machine: `x86-64-v2` (the default) or `x86-64-v3`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cpu_model: String,
+    /// The guest is Windows, and gets Hyper-V enlightenments under KVM.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub windows: bool,
     /// A virtual machine has SATA disks and Intel cards, for systems without drivers for virtio.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_virtio: bool,
     /// Public keys that cloud-init lets into a virtual machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ssh_keys: Vec<String>,
-    /// User data for cloud-init in a virtual machine, at most 32 KiB. Whoever may see the machine can read it.
+    /// User data for cloud-init in a virtual machine, at most 32 KiB. Every role that can see the machine can read it, except auditors.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub cloud_init: String,
 }
@@ -343,7 +349,7 @@ macro_rules! options {
 options! {
     api cap_add cap_drop devices domains entrypoint files health hosts init kv no_new_privileges on_loss read_only secrets
     shm_bytes stdin stop_signal stop_timeout_ms sysctls tmpfs tty ulimits user volumes workdir
-    hostname unset_env engine kind uefi host_cpu no_virtio ssh_keys cloud_init
+    hostname unset_env engine kind uefi host_cpu cpu_model windows no_virtio ssh_keys cloud_init
 }
 
 impl MachineSpec {

@@ -5,7 +5,9 @@
 
 mod access;
 mod app;
+mod ca;
 mod cluster;
+mod denial;
 mod disk;
 mod door;
 mod history;
@@ -36,7 +38,9 @@ mod walls;
 
 pub use access::*;
 pub use app::*;
+pub use ca::*;
 pub use cluster::*;
+pub use denial::*;
 pub use disk::*;
 pub use door::*;
 pub use history::*;

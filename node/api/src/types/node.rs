@@ -162,6 +162,12 @@ pub struct Node {
     /// Volumes whose only good copy it has, as `tenant/name`: they would end with it. At most 64 are named.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_copies: Vec<String>,
+    /// The tenant to which the node is dedicated. Workers do not report this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedicated_to: Option<String>,
+    /// The effect of removing the node, if it is a tenant's last dedicated node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub removal_warning: Option<String>,
     /// What it last told of itself; absent when it has not been heard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gossip: Option<NodeGossip>,
@@ -169,6 +175,20 @@ pub struct Node {
     pub admitted_ms: u64,
     /// Its revision, as in the ETag.
     pub revision: u64,
+}
+
+/// An operator's changes to a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct UpdateNode {
+    /// The new failure domain. An empty string removes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
+    /// Labels to add or replace.
+    pub labels: BTreeMap<String, String>,
+    /// Keys of the labels to remove.
+    pub remove_labels: Vec<String>,
 }
 
 impl From<Role> for model::Role {
@@ -257,6 +277,8 @@ impl From<NodeView> for Node {
             free: view.free.into(),
             machines: view.machines,
             last_copies: view.last_copies,
+            dedicated_to: view.dedicated_to.map(String::from),
+            removal_warning: view.removal_warning,
             gossip: view.state.map(|state| NodeGossip {
                 version: state.version,
                 memory_available_bytes: state.memory_available_bytes,

@@ -349,7 +349,7 @@ pub struct ServiceMachine {
     pub state: MachineState,
     /// It stays up, or passes its health check.
     pub ready: bool,
-    /// Number of the template that it was made of.
+    /// Number of the template that it was made of; 0 if it must be replaced to get a new service token.
     pub template: u64,
     /// It goes: ports and names lead to others, and it ends what it has begun.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -79,11 +79,29 @@ pub struct Sink {
     /// Why the last attempt has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
+    /// Messages dropped since the sink was created or replaced; absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dropped: Option<SinkDrops>,
+    /// The reason why the latest test was dropped. Such a test has failed even though `sent_to` has passed it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub test_error: Option<String>,
     /// The key of its signatures, in the answer that makes a webhook and in no other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
     /// The revision of its last change or test.
     pub revision: u64,
+}
+
+/// Messages that were not delivered, or not to all mail recipients, and will not be retried.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct SinkDrops {
+    /// The number of messages.
+    pub count: u64,
+    /// The time of the last drop, Unix milliseconds.
+    pub last_ms: u64,
+    /// The reason for the last drop.
+    pub reason: String,
 }
 
 /// A problem, and whether sinks hear of it.

@@ -145,6 +145,9 @@ pub struct UpdateTenant {
     /// The usual limits hold for it, and private addresses are closed to it, as for every new tenant. Operators only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guarded: Option<bool>,
+    /// Never schedule the tenant's machines on shared nodes. Setting it also clears `isolation-ended`. Operators only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub require_dedicated: Option<bool>,
 }
 
 impl UpdateTenant {

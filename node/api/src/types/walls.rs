@@ -31,6 +31,8 @@ pub struct Walls {
     pub reach: Vec<String>,
     /// The nodes that are dedicated to it.
     pub nodes: Vec<String>,
+    /// Whether the tenant's machines stay pending while it has no dedicated node.
+    pub require_dedicated: bool,
 }
 
 /// Why a domain is a tenant's.
@@ -69,4 +71,17 @@ pub struct DedicateNode {
     /// The only tenant whose machines it gets; absent stands for all that have no nodes of their own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
+}
+
+/// The result of changing a node's dedication.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct Dedication {
+    /// The node's tenant. Absent for a shared node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Side effects, such as a tenant losing the node or machines being misplaced.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }

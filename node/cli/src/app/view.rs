@@ -36,8 +36,8 @@ fn host(address: &str) -> &str {
 
 /// The host of the node that answers this client. From another host, the name that led to it is the one that works.
 async fn address(session: &mut Session) -> Result<String> {
-    if let Address::Tls(authority) = session.client.address() {
-        return Ok(host(authority).to_owned());
+    if let address @ Address::Tls(_) = session.client.address() {
+        return Ok(address.host().to_owned());
     }
     match session.client.get::<Status>("/v1/status").await {
         // A tenant that asks at a node's own socket or loopback address is on that host.

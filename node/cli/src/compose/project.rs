@@ -95,7 +95,7 @@ pub fn tell(quiet: bool, remarks: &[Remark], least: Level) {
             Level::Refused => "not possible",
         };
         // If stderr is closed, there is no place to report the error.
-        let _ = output::is_taken(anstream::stderr(), format!("{level}: {remark}\n"));
+        output::diagnostic(&format!("{level}: {remark}"));
     }
 }
 

@@ -187,6 +187,9 @@ async fn take_back(fabric: &Fabric, program: &Path, customers: &Customers, repor
     if service.item.rollout.state != RolloutState::RolledBack {
         return Err(error);
     }
+    let ended = Instant::now();
+    let answered = async || ALL.iter().all(|node| customers.tally(ended, &[*node]).asked > 0).then_some(());
+    fabric.until("the requests in flight", answered).await?;
     let Tally { asked, failed, .. } = customers.tally(begun, &ALL);
     (report.rollback_requests, report.rollback_failed) = (asked, failed);
     fabric.voice.say(&format!(
@@ -201,6 +204,7 @@ async fn lose_a_node(fabric: &mut Fabric, customers: &Customers, report: &mut Sh
     let (victim, others) = (NODES - 1, &ALL[..NODES - 1]);
     let name = fabric.name(victim);
     fabric.voice.say(&format!("killing all of {name}"));
+    customers.expect_outage();
     let killed = Instant::now();
     fabric.lab.kill_host(victim);
     let mut client = fabric.client(0);

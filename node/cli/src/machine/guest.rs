@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use fabric::human;
-use fabric::model::{DISK_BYTES_LABEL, DISK_FORMAT_LABEL, Name};
+use fabric::model::{DISK_BYTES_LABEL, DISK_FORMAT_LABEL, MachineOptions, Name};
 use smartnode_api::client::segment;
 use smartnode_api::types::{Answer, InspectedImage, MachineKind, MachineSpec};
 use smartnode_settings::config::text;
@@ -47,6 +47,12 @@ pub struct GuestFlags {
     /// Show the guest all features of its host's processor; it moves live only between equal ones then
     #[arg(long)]
     host_cpu: bool,
+    /// CPU model of the guest; RHEL 10 and Rocky Linux 10 need x86-64-v3 [default: x86-64-v2]
+    #[arg(long, value_name = "MODEL", value_parser = MachineOptions::CPU_MODELS, conflicts_with = "host_cpu")]
+    cpu_model: Option<String>,
+    /// Enable Hyper-V enlightenments for a Windows guest (KVM only)
+    #[arg(long)]
+    windows: bool,
     /// SATA disks and Intel cards, for systems without drivers for virtio, such as Windows
     #[arg(long)]
     no_virtio: bool,
@@ -104,6 +110,8 @@ impl GuestFlags {
             memory_bytes: if self.is_vm() { MEMORY_BYTES } else { usual.memory_bytes },
             uefi: self.uefi,
             host_cpu: self.host_cpu,
+            cpu_model: self.cpu_model.clone().unwrap_or_default(),
+            windows: self.windows,
             no_virtio: self.no_virtio,
             ssh_keys: keys.concat(),
             cloud_init: self.cloud_init.as_deref().map(text_of).transpose()?.unwrap_or_default(),

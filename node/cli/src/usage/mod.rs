@@ -1,6 +1,5 @@
 //! `usage`, `price` and `budget`.
 
-mod prices;
 mod sheets;
 
 use std::path::PathBuf;
@@ -8,6 +7,7 @@ use std::path::PathBuf;
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::model::{Meter, month_of, month_text, parse_month};
+use fabric::prices;
 use serde_json::json;
 use smartnode_api::types::{Prices, SetBudget, UsageReport, money};
 use smartnode_settings::config::text;
@@ -99,7 +99,7 @@ pub async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
     }
     match session.global.output {
         Output::Csv => output::print(&sheets::csv(&report)),
-        Output::Focus => output::print(&sheets::focus(&report)),
+        Output::Focus => output::print(&sheets::focus(&report)?),
         output => output::one(output, &report, &money(report.cost_micros), || sheets::text(&report)),
     }
 }
@@ -127,6 +127,7 @@ pub async fn price(session: &mut Session, command: PriceCommand) -> Result<()> {
                 None => prices.join("\n"),
             };
             let list = prices::list(lines.split(['\r', '\n'])).map_err(|why| CliError::new(Exit::Usage, why))?;
+            let list = Prices { currency: list.currency, price_micros: list.price_micros };
             let path = from.map_or_else(|| "/v1/prices".to_owned(), |month| format!("/v1/prices?month={month}"));
             session.write(Method::PUT, &path, &list).await?
         }

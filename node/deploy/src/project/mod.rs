@@ -165,7 +165,11 @@ async fn roll_back(
 
 async fn end(job: &Job<'_>, name: &str, versions: &[Version<'_>], asked: EndProject) -> Result<Accepted> {
     let kept = versions.last().map(|last| unpack::<Wishes>(last.wishes)).transpose()?;
-    let loaded = asked.source.or(kept.map(|wishes| wishes.source)).map(|source| load(&source, name)).transpose()?;
+    let loaded = match asked.source {
+        Some(source) => Some(load(&source, name)?),
+        // An earlier version may have stored a source that exceeds today's limits. The project must still be deletable.
+        None => kept.and_then(|wishes| load(&wishes.source, name).ok()),
+    };
     let directory = loaded.as_ref().map(|loaded| loaded.project.folder.clone()).unwrap_or_default();
     let planned = loaded.and_then(|loaded| plan::plan(&loaded.parcel, &loaded.project).ok());
     let (down, plan) = Down::of(job, name, planned, &directory, asked.volumes).await?;

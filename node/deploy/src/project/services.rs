@@ -12,7 +12,7 @@ use smartnode_api::direct::Method;
 use smartnode_api::failure::{Class, Failure};
 use smartnode_api::types::{
     Answer, Health, Machine, MachineState, PlannedAction, PlannedChange, Rollout, RolloutState, ServiceChanges,
-    ServiceMachine, difference,
+    ServiceMachine, ServiceSpec, difference,
 };
 use smartnode_compose::plan::{Service, Until};
 use tokio::time::{Instant, sleep};
@@ -197,6 +197,25 @@ impl<'a> Work<'a> {
             .then(|| format!("service {name} was changed by hand ({fields}): that stays until the file changes it"))
     }
 
+    /// A note if the tenant's quota or limits do not allow all machines of these services.
+    pub fn limit_note(&self, services: &[Service], removed: &[Present]) -> Option<String> {
+        let planned = |service: &Service| {
+            let (name, mut spec) = (service.name.parse().ok()?, self.wanted(service).ok()?.spec);
+            // A replica count that was set manually stays until the file changes.
+            if let Some(present) = self.before(service).filter(|it| it.spec[SUM] == spec[SUM] && !service.every_node) {
+                spec["replicas"] = present.wanted.into();
+            }
+            // The image may not be pulled yet, and does not affect the result.
+            spec["machine"]["image"] = "image".into();
+            let spec: ServiceSpec = serde_json::from_slice(spec.to_string().as_bytes()).ok()?;
+            spec.into_domain(&name, None).ok().map(|spec| (name, spec))
+        };
+        let services: Vec<_> = services.iter().filter_map(planned).collect();
+        let removed: Vec<_> = removed.iter().filter_map(|service| service.name.parse().ok()).collect();
+        let reason = self.job.site.exceeded_limit(&services, &removed)?;
+        Some(format!("some machines will not be created, because {reason}"))
+    }
+
     /// Creates a service, or changes it if its files or its image have changed.
     pub async fn apply(&self, service: &Service) -> Result<()> {
         let name = &service.name;
@@ -274,6 +293,10 @@ impl<'a> Work<'a> {
             stuck_since = stuck_since.or_else(|| Some(Instant::now())).filter(|_| ending == Ending::Stuck);
             let is_stuck = stuck_since.is_some_and(|since| since.elapsed() >= STUCK);
             if is_far && (ending == Ending::Over || is_stuck) {
+                let created = there.machines.len();
+                if let Some(reason) = there.waiting.as_ref().filter(|_| ends && created < there.wanted as usize) {
+                    job.say(format!("{name}: only {created}/{} machines created: {reason}", there.wanted));
+                }
                 tell_unproven(job, &there, before.as_ref().filter(|_| ends));
                 return Ok(());
             }

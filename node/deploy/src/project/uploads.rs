@@ -18,6 +18,8 @@ use crate::{Job, pack};
 
 /// Browsers skip these directories when they send a folder, so their absence is not a deletion.
 const NEVER_INLINE: [&str; 2] = [".git", "node_modules"];
+/// Limit for the archive of an inline folder, in which each file and parent directory takes at least 512 bytes.
+const ARCHIVE_BYTES_MAX: usize = 32 << 20;
 
 /// The content that a client has sent for a folder.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -122,6 +124,11 @@ pub async fn store(
 fn archive(parcel: &Parcel, folder: &str, wanted: &Manifest, mtime: u64) -> std::io::Result<Vec<u8>> {
     let (mut archive, mut directories) = (tar::Builder::new(Vec::new()), BTreeSet::new());
     let mut add = |path: &str, kind, mode, bytes: &[u8]| {
+        let size = archive.get_ref().len() + bytes.len();
+        if size > ARCHIVE_BYTES_MAX {
+            let rule = format!("a folder of up to {ARCHIVE_BYTES_MAX} bytes as a tar archive, found at least {size}");
+            return Err(std::io::Error::other(rule));
+        }
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(kind);
         header.set_mode(mode);
@@ -140,4 +147,18 @@ fn archive(parcel: &Parcel, folder: &str, wanted: &Manifest, mtime: u64) -> std:
         add(path, tar::EntryType::Regular, if hash.ends_with(EXECUTABLE) { 0o755 } else { 0o644 }, &content.bytes)?;
     }
     archive.into_inner()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn implied_directories_count_towards_the_archive_limit() {
+        let paths = || (0..300).map(|n| format!("{n:04000}{}", "/a".repeat(40)));
+        let files = paths().map(|path| (format!("/p/{path}"), Default::default())).collect();
+        let wanted = paths().map(|path| (path, String::new())).collect();
+        let error = archive(&Parcel { files, ..Parcel::default() }, "/p", &wanted, 0).map(drop).unwrap_err();
+        assert!(error.to_string().contains("33554432 bytes"), "{error}");
+    }
 }

@@ -80,6 +80,7 @@ async fn await_guest(
     (launch.spec.options.health, launch.spec.options.volumes) = (HealthCheck::default(), Vec::new());
     let mut plan = guests::plan(context, record, &launch).await?;
     let shape: Shape = serde_json::from_str(&ask.shape).map_err(|error| Refusal::new("transfer", error.to_string()))?;
+    plan.hardware.limit_mitigations_to(&shape.hardware);
     if shape.hardware != plan.hardware || shape.sizes.len() != plan.hardware.files().len() {
         return Err(Refusal::new(COLD, "it was started with other hardware than it would get now"));
     }

@@ -89,10 +89,31 @@ pub async fn drain(context: &Arc<Context>, node: NodeId, begun: u64, progress: &
         if progress.cancelled.is_cancelled() {
             return moved;
         }
-        let stayed = leaving::clear(context, node, progress).await?;
+        let stayed = leaving::clear(context, node, leaving::Selection::All, progress).await?;
         both(moved, stayed)
     };
     unless(progress, taken_back, work).await
+}
+
+/// Moves the misplaced machines and volumes of these nodes into their tenants' pools.
+///
+/// # Errors
+/// As [`drain`].
+pub async fn relocate(context: &Arc<Context>, nodes: &[NodeId], progress: &Progress) -> Result<(), Refusal> {
+    let (mut machines, mut stayed) = (Vec::new(), Vec::new());
+    for &from in nodes {
+        let groups = context.cluster.ledger.read(|state| parties(state, state.misplaced_machines(from)));
+        let first = groups.into_iter().filter_map(|group| group.into_iter().next());
+        machines.extend(first.map(|record| Leaving { record, from, to: None }));
+    }
+    let moved = all(context, machines, progress).await;
+    for &node in nodes {
+        stayed.extend(leaving::clear(context, node, leaving::Selection::Misplaced, progress).await?);
+    }
+    if progress.cancelled.is_cancelled() {
+        return moved.and(Err(Refusal::new("cancelled", "the relocation was cancelled")));
+    }
+    both(moved, stayed)
 }
 
 /// The machines of a node for which `counts` holds: one for all that move together.

@@ -56,6 +56,7 @@ fn unknown(id: OperationId) -> Refusal {
 
 /// An operation of this node.
 fn here(operations: &Operations, OperationAskV1 { id, cancel }: OperationAskV1) -> Result<OperationView, Refusal> {
+    operations.detach_deleted_tenants();
     let view = operations.get(id).ok_or_else(|| unknown(id))?;
     if cancel {
         if view.state != OperationState::Running {

@@ -46,11 +46,21 @@ pub struct HomesAskV1 {
 
 records!(HomesAskV1 = (535, 1));
 
+/// Selects the volumes that leave a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Selection {
+    /// All volumes, for a drain.
+    All,
+    /// Volumes that belong in another pool.
+    Misplaced,
+}
+
 /// The volumes that would be lost with a node, or whose home it is, and that no machine there takes along. Only copies
 /// on nodes that are there count.
 fn left_on<'a>(
     state: &'a State,
     node: NodeId,
+    selection: Selection,
     is_there: impl Fn(NodeId) -> bool + 'a,
 ) -> impl Iterator<Item = &'a VolumeRecord> + 'a {
     state.volumes_on(node).filter(move |volume| {
@@ -59,7 +69,8 @@ fn left_on<'a>(
         let is_taken = held.is_some_and(|user| user.placement.is_some_and(|placement| placement.node == node));
         let is_elsewhere = good.iter().any(|other| *other != node && is_there(*other));
         let can_move = state.settings.feature_level >= MOVED_LEVEL;
-        can_move && good.contains(&node) && !is_taken && (is_home || !is_elsewhere)
+        let is_selected = selection == Selection::All || state.is_misplaced_volume(volume, node);
+        can_move && is_selected && good.contains(&node) && !is_taken && (is_home || !is_elsewhere)
     })
 }
 
@@ -194,6 +205,7 @@ async fn away(context: &Arc<Context>, volume: &VolumeRecord, node: NodeId) -> Re
 pub async fn clear(
     context: &Arc<Context>,
     node: NodeId,
+    selection: Selection,
     progress: &Progress,
 ) -> Result<Vec<(String, Refusal)>, Refusal> {
     let cluster = &context.cluster;
@@ -203,7 +215,8 @@ pub async fn clear(
     loop {
         let there = staying(cluster);
         let next = cluster.ledger.read(|state| {
-            let mut left = left_on(state, node, |other| there.contains(&other)).filter(|it| !tried.contains(&it.id));
+            let mut left =
+                left_on(state, node, selection, |other| there.contains(&other)).filter(|it| !tried.contains(&it.id));
             // Volumes leave before their snapshots, which follow them.
             let first = left.next()?;
             Some(std::iter::once(first).chain(left).min_by_key(|volume| volume.snapshot_of.is_some())?.clone())
@@ -229,10 +242,10 @@ pub async fn clear(
 }
 
 /// Predicts where a drain would move the volumes that no machine takes along.
-pub fn rehearse(cluster: &Cluster, node: NodeId) -> Vec<VolumeMove> {
+pub fn rehearse(cluster: &Cluster, node: NodeId, selection: Selection) -> Vec<VolumeMove> {
     let there = staying(cluster);
     let left: Vec<VolumeRecord> =
-        cluster.ledger.read(|state| left_on(state, node, |other| there.contains(&other)).cloned().collect());
+        cluster.ledger.read(|state| left_on(state, node, selection, |other| there.contains(&other)).cloned().collect());
     let moves = left.iter().map(|volume| {
         let found = homes_here(cluster, volume, node);
         VolumeMove {

@@ -262,8 +262,9 @@ mod tests {
         };
         let one = "only n3 has its volume data, and cannot take it: the disk of n3 is nearly full";
         assert_eq!(told(&[full(3)]).as_deref(), Some(one));
-        let both = told(&[full(3), Candidate { closed: true, ..fixtures::candidate(4) }]).unwrap();
-        assert!(both.contains("n3 (the disk of n3 is nearly full), n4 (it takes no new machines"), "{both}");
+        let closed = Some(smartnode_member::schedule::Closed::NoInbound);
+        let both = told(&[full(3), Candidate { closed, ..fixtures::candidate(4) }]).unwrap();
+        assert!(both.contains("n3 (the disk of n3 is nearly full), n4 (it accepts no connections"), "{both}");
         assert_eq!(told(&[Candidate { alive: false, ..full(3) }]), None, "it waits for that node");
     }
 

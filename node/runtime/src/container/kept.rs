@@ -8,6 +8,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use fabric::ids::{Digest, MachineId};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
@@ -44,7 +45,12 @@ fn read(dir: &Path) -> Option<KeptDisk> {
     let bytes = fs::read_to_string(dir.join(BYTES)).ok().and_then(|text| text.parse::<u64>().ok());
     // The largest number stands for a disk that could not be measured.
     let bytes = bytes.filter(|bytes| *bytes < u64::MAX);
-    Some(KeptDisk { id: id_of(name), machine, epoch, launch, since_ms: since, bytes })
+    // Some file systems record no creation time, and a copy of the data directory resets it.
+    let created = fs::metadata(dir).and_then(|metadata| metadata.created());
+    let launched = fs::metadata(dir.join(crate::record::LAUNCH)).and_then(|metadata| metadata.modified());
+    let earliest = created.into_iter().chain(launched).min().unwrap_or(UNIX_EPOCH);
+    let created_host_ms = earliest.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    Some(KeptDisk { id: id_of(name), machine, epoch, launch, since_ms: since, bytes, created_host_ms })
 }
 
 /// Gives the files of a layer to the user ids of another machine, which begin at `base`. After an interruption, it starts anew.

@@ -146,3 +146,15 @@ fn what_is_no_archive_is_refused() {
     assert!(unpack(&tree, "", Manner::default(), &b"no archive at all"[..]).is_err());
     assert!(unpack(&tree, "", Manner::default(), io::empty()).unwrap_err().to_string().contains("archive is empty"));
 }
+
+#[test]
+fn a_huge_entry_name_is_refused_while_it_is_read() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut header = tar::Header::new_gnu();
+    header.set_entry_type(tar::EntryType::GNULongName);
+    header.set_size(64 << 20);
+    header.set_cksum();
+    let archive = io::Read::chain(&header.as_bytes()[..], io::repeat(b'a'));
+    let error = unpack(&Tree::below(directory.path()).unwrap(), "", Manner::default(), archive).unwrap_err();
+    assert!(error.to_string().contains("the limit is 1048576"), "{error}");
+}

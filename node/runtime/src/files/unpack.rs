@@ -1,5 +1,6 @@
 //! From an archive to a tree.
 
+use std::cell::Cell;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read};
@@ -14,6 +15,29 @@ use rustix::io::Errno;
 use tar::{Archive, Entry, EntryType, Header};
 
 use super::{Copied, Kind, Tree, about};
+
+/// Limit for the headers of one entry. The tar crate reads names, attributes and sparse maps of any size into memory.
+const HEADER_BYTES_MAX: usize = 1 << 20;
+
+/// Enforces [`HEADER_BYTES_MAX`].
+struct HeaderLimit<'a, R> {
+    inner: R,
+    /// Header bytes of the current entry; `None` while content is being read.
+    header_bytes: &'a Cell<Option<usize>>,
+}
+
+impl<R: Read> Read for HeaderLimit<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        self.header_bytes.update(|bytes| Some(bytes? + count));
+        match self.header_bytes.get() {
+            Some(bytes) if bytes > HEADER_BYTES_MAX => Err(io::Error::other(format!(
+                "an archive entry has at least {bytes} bytes of headers; the limit is {HEADER_BYTES_MAX}"
+            ))),
+            _ => Ok(count),
+        }
+    }
+}
 
 /// Options for unpacking an archive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -32,17 +56,22 @@ pub struct Manner {
 /// # Errors
 /// Names the file that could not be written. All files before it are there.
 pub fn unpack(tree: &Tree, target: &str, manner: Manner, from: impl Read) -> io::Result<Copied> {
-    let mut archive = Archive::new(from);
+    let header_bytes = &Cell::new(Some(0));
+    let mut archive = Archive::new(HeaderLimit { inner: from, header_bytes });
     let mut unpacker = Unpacker { tree, manner, place: None, open: vec![], copied: Copied::default() };
     for entry in archive.entries()? {
-        unpacker.entry(target, &mut entry?)?;
+        let mut entry = entry?;
+        header_bytes.set(None);
+        unpacker.entry(target, &mut entry)?;
+        io::copy(&mut entry, &mut io::sink())?;
+        header_bytes.set(Some(0));
     }
     unpacker.leave_for(b"")?;
     if unpacker.place.is_none() && !manner.keep_names {
         return Err(io::Error::other("the archive is empty"));
     }
     // An archive has further zeros behind its end. They are read, since its writer would wait for that.
-    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    io::copy(&mut archive.into_inner().inner, &mut io::sink())?;
     Ok(unpacker.copied)
 }
 

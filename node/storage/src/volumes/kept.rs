@@ -79,6 +79,9 @@ pub struct KeptV1 {
     pub size_bytes: u64,
     /// Disk space that it takes, in bytes.
     pub bytes: u64,
+    /// When it was created on this node, by the host's clock, in Unix milliseconds. Not sent to other nodes.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub created_host_ms: u64,
 }
 /// The current version of the record.
 pub type Kept = KeptV1;
@@ -151,6 +154,9 @@ fn read(dir: PathBuf) -> Option<Kept> {
     let written_ms = image.modified().ok()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let noted = place.read::<Aside>(KEPT).ok().flatten();
     let aside = noted.unwrap_or_else(|| Aside { id, why: String::new(), since_ms: written_ms, host_ms: written_ms });
+    // Some file systems record no creation time, and a copy of the data directory resets it.
+    let named = fs::metadata(place.file(ABOUT)).and_then(|metadata| metadata.modified());
+    let earliest = image.created().into_iter().chain(named).min().unwrap_or(UNIX_EPOCH);
     Some(Kept {
         aside: Aside { id, ..aside },
         volume,
@@ -159,6 +165,7 @@ fn read(dir: PathBuf) -> Option<Kept> {
         as_of_ms: place.is_at().ok().flatten().map_or(written_ms, |stamp| stamp.at_ms),
         size_bytes: image.len(),
         bytes: place.bytes(),
+        created_host_ms: earliest.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
     })
 }
 

@@ -101,7 +101,10 @@ fn every_machine_has_exactly_one_caretaker_and_they_share_the_work() {
 #[test]
 fn the_ends_of_an_unsettled_move_are_proposed_whether_they_take_new_machines_or_not() {
     let source = NodeId([3; 32]);
-    let node = |id: NodeId, alive, closed| Candidate { alive, full: closed, closed, ..fixtures::candidate(id.0[0]) };
+    let node = |id: NodeId, alive, full: bool| {
+        let closed = full.then_some(smartnode_member::schedule::Closed::NoInbound);
+        Candidate { alive, full, closed, ..fixtures::candidate(id.0[0]) }
+    };
     let mut nodes = Inventory::from([
         (ME, node(ME, true, false)),
         (OWNER, node(OWNER, false, false)),

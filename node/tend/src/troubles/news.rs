@@ -101,6 +101,11 @@ pub async fn run(context: Arc<Context>) {
         let told = cluster.ledger.read(|state| {
             // A muted problem begins when its mute ends. One that has begun ends as any other.
             troubles.retain(|it| state.troubles.contains_key(&it.key()) || muted_until(state, it, now.1).is_none());
+            let mut fits = state.alert_filter();
+            troubles.retain(|it| {
+                let key = it.key();
+                state.troubles.contains_key(&key) || fits(key.tenant.as_ref())
+            });
             state.troubles.clone().into_iter().collect()
         });
         for ask in pending.news(now, &told, &troubles) {

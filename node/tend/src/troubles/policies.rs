@@ -13,7 +13,7 @@ const FAILING_MS: u64 = 60_000;
 pub fn troubles(wished: &State, now_ms: u64) -> Vec<Trouble> {
     let all = wished.policies_of(PolicyKind::Sink).chain(wished.policies_of(PolicyKind::Budget));
     let troubles = all.filter_map(|record| {
-        let ((reason, since_ms), tenant) = (record.trouble.clone()?, record.key.tenant.clone());
+        let ((reason, since_ms), tenant) = (wished.policy_error(record)?, record.key.tenant.clone());
         let (name, code, next) = match record.key.kind {
             PolicyKind::Sink if now_ms < since_ms + FAILING_MS => return None,
             PolicyKind::Sink => {

@@ -13,9 +13,12 @@ mod eligibility;
 mod group_snapshots;
 mod groups;
 mod homes;
+mod isolation;
+mod limits;
 mod machines;
 mod moving;
 mod networks;
+mod node_control;
 mod nodes;
 mod origins;
 mod outside;
@@ -24,9 +27,11 @@ mod policies;
 mod random;
 mod reach;
 mod restores;
+mod rotation;
 mod secrets;
 mod services;
 mod settings;
+mod sinks;
 mod tenants;
 mod troubles;
 mod updating;
@@ -136,10 +141,18 @@ impl World {
         let before = self.state.clone();
         let result = self.state.apply(entry, &envelope);
         self.state.check_invariants().unwrap();
+        limits::assert_within_limits(&before, &self.state);
         for tenant in self.state.tenants.values() {
             let [used, uses] = [&before, &self.state].map(|state| state.usage(&tenant.name));
             let over = super::tenants::exceeded(&tenant.quota, &used, &uses);
             assert!(over.is_none(), "I4: tenant {} gets more than its quota allows: {uses:?}", tenant.name);
+        }
+        for (key, service) in self.state.services.iter().filter(|(_, service)| service.spec.machine.options.api) {
+            let least = match before.services.get(key).filter(|old| old.spec.machine.options.api) {
+                Some(old) => old.options.token_generation,
+                None => self.state.next_token_generation(),
+            };
+            assert!(service.options.token_generation >= least, "{key:?} has a revoked token");
         }
         if let Err(refusal) = &result {
             assert!(!refusal.code.is_empty() && !refusal.message.is_empty());

@@ -230,7 +230,8 @@ fn node_patch() -> impl Strategy<Value = Box<NodePatch>> {
     (any::<Option<bool>>(), any::<Option<bool>>(), proptest::option::of(0u64..12)).prop_map(
         |(cordoned, draining, gib)| {
             let capacity = gib.map(|gib| Capacity { cpu_millis: 4000, memory_bytes: gib * GIB, disk_bytes: 0 });
-            Box::new(NodePatch { cordoned, draining, capacity, ..NodePatch::default() })
+            let zone = draining.map(|draining| if draining { "a" } else { "b" }.to_owned());
+            Box::new(NodePatch { cordoned, draining, capacity, zone, ..NodePatch::default() })
         },
     )
 }
@@ -292,7 +293,7 @@ fn cluster_command() -> impl Strategy<Value = Command> {
             1 => Secret(Box::new(SecretAsk::Delete { tenant, name: name("db"), expected_revision: None })),
             _ => set_secret(tenant.as_str(), "db", key),
         }),
-        (0u32..5).prop_map(|level| SetFeatureLevel { level }),
+        (0u32..6).prop_map(|level| SetFeatureLevel { level }),
         small().prop_map(|n| AddCa { ca: ca(n) }),
         small().prop_map(init),
     ]
@@ -324,6 +325,12 @@ fn policy_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         proptest::option::of(tenant()).prop_map(|tenant| put_sink(tenant.as_ref().map(Name::as_str), Topic::Usage)),
         proptest::option::of(tenant()).prop_map(move |tenant| policy(PolicyAsk::Delete(key(tenant)))),
+        (proptest::option::of(tenant()), any::<u64>()).prop_map(move |(tenant, count)| {
+            // One of these revisions is the sink's.
+            let event = SinkEvent::Dropped { count, reason: "rejected".into() };
+            let report = |revision| SinkReport { key: key(tenant.clone()), revision, event: event.clone() };
+            policy(PolicyAsk::Report((0..200).map(report).collect()))
+        }),
         (small(), tenant(), any::<u64>()).prop_map(|(batch, tenant, hour)| usage(batch.into(), tenant.as_str(), hour)),
     ]
 }
@@ -372,6 +379,9 @@ fn wall_command() -> impl Strategy<Value = Command> {
         (tenant(), host()).prop_map(|(tenant, host)| wall(WallAsk::Release { tenant, host: host.into() })),
         (small(), proptest::option::of(tenant()))
             .prop_map(|(n, tenant)| wall(WallAsk::Dedicate { node: node_id(n), tenant })),
+        (tenant(), any::<bool>()).prop_map(|(tenant, required)| {
+            wall(WallAsk::RequireDedicated { required, tenant, change: Box::default(), expected_revision: None })
+        }),
     ]
 }
 
@@ -455,10 +465,12 @@ fn service_command() -> impl Strategy<Value = Command> {
         2 => (0u32..4, 0u8..3, any::<bool>()).prop_map(|(replicas, argument, pull)| {
             let mut spec = service_spec(replicas);
             spec.machine.command.push(argument.to_string());
+            spec.machine.options.api = argument > 0;
             change_service("web", ServiceChange::Spec(Box::new(ServiceOrder { spec, pull })))
         }),
         1 => proptest::option::of(0u64..4).prop_map(|to| change_service("web", ServiceChange::RollBack(to))),
         1 => Just(change_service("web", ServiceChange::Resume)),
+        1 => Just(change_service("web", ServiceChange::RotateToken)),
         6 => proptest::collection::vec(step, 1..4).prop_map(|steps| tend("web", 0, steps)),
     ]
 }
@@ -564,11 +576,11 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, max_shrink_iters: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_history_keeps_the_rules(is_new in any::<bool>(), asks in proptest::collection::vec(ask(), 1..60)) {
+    fn any_history_keeps_the_rules(level in 3..6_u32, asks in proptest::collection::vec(ask(), 1..60)) {
         let mut world = World::new();
-        if is_new {
+        if level >= 4 {
             // Only there do several machines write to one volume.
-            world.ok(Command::SetFeatureLevel { level: 4 });
+            world.ok(Command::SetFeatureLevel { level });
         }
         let mut twin = world.state.clone();
         for ask in asks {

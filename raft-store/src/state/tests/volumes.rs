@@ -293,3 +293,20 @@ fn a_volume_comes_out_of_a_backup_and_its_home_tells_of_the_next_ones() {
     world.ok_from(3, backed_up(Some(60), None));
     assert_eq!(last(&world), None);
 }
+
+/// `World` compares the index with a rebuilt one after each command.
+#[test]
+fn a_deleted_volume_stops_counting_for_the_parent_of_its_deleted_tenant() {
+    let (mut world, tenant, parent) = (writing(), name("acme"), name("default"));
+    let usage = world.state.tally(&parent);
+    let create = Command::CreateTenant { name: tenant.clone(), parent: Some(parent.clone()), quota: Quota::default() };
+    world.ok(create.clone());
+    let id = VolumeId([9; 16]);
+    let leftover = VolumeRecord { id, tenant: tenant.clone(), deleted: true, ..volume(&world, "data").clone() };
+    world.state.volumes.insert(id, leftover);
+    world.state.rebuild_index();
+    world.ok(Command::DeleteTenant { name: tenant, expected_revision: None });
+    assert_eq!(world.state.tally(&parent), usage);
+    world.ok(create);
+    world.ok_from(2, about(VolumeCommand::Forget { volume: id }));
+}

@@ -17,7 +17,9 @@ def take(queue):
 
 
 order = {"token": sys.argv[1], "method": "POST", "path": "/v1/tenants", "body": {"name": "by-bus"}}
-for name, body in [("a", "<html>"), ("b", json.dumps({**order, "token": "wrong"})), ("c", json.dumps(order)), ("c", json.dumps(order))]:
-    channel.basic_publish("", "smartnode.commands", body, pika.BasicProperties(message_id=name, reply_to=answers))
+invalid = [("large", " " * 5_000_000), ("a", "<html>")]
+for name, body in [*invalid, ("b", json.dumps({**order, "token": "wrong"})), ("c", json.dumps(order)), ("c", json.dumps(order))]:
+    properties = pika.BasicProperties(message_id=name, reply_to=answers, headers={"trace": [1]}, priority=1, app_id="proof")
+    channel.basic_publish("", "smartnode.commands", body, properties)
     print(take(answers))
 print(take(events))

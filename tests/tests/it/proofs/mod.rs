@@ -9,6 +9,8 @@ mod pair;
 mod programs;
 mod provider;
 mod proxy;
+mod rabbitmq;
+mod relays;
 mod runtimes;
 mod server;
 mod shop;

@@ -1,22 +1,70 @@
-//! A person logs in at a real provider of OpenID Connect: for the console, and for the command line.
+//! Logins at a real OpenID Connect provider, in Chromium: the console, a domain and the CLI.
 #![expect(clippy::disallowed_methods, reason = "writes a client's secret")]
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
+use serde_json::json;
 use smartnode_tests::browser::Browser;
 use smartnode_tests::project::root;
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, poll};
 
 use super::server::Server;
+use crate::sso::{DOMAIN, serve_domain};
 
 const CONSOLE: &str = "http://127.0.0.1:7421/";
+
+/// Brings one tab per URL to the provider before any of them signs in. Each must end at the page with its text.
+fn log_in_with_tabs(browser: &mut Browser, pages: [(String, &str); 3]) {
+    browser.call("Network.clearBrowserCookies", json!({}));
+    let tabs = pages.map(|(url, text)| {
+        let tab = browser.new_tab();
+        browser.call("Security.setIgnoreCertificateErrors", json!({ "ignore": true }));
+        browser.open(&url);
+        if url.starts_with(CONSOLE) {
+            browser.press("Single sign-on");
+        }
+        browser.sees("Sign in");
+        (tab, text)
+    });
+    for (tab, _) in &tabs {
+        browser.switch_to(tab);
+        browser.press("Sign in");
+    }
+    for (tab, text) in &tabs {
+        browser.switch_to(tab);
+        browser.sees(text);
+        browser.sees("anna");
+    }
+}
+
+/// Logs in with the CLI after `sso set SETTINGS`, using the first URL that it prints. Returns its output.
+fn log_in_with_cli(cluster: &Cluster, browser: &Browser, settings: &str, flags: &[&str]) -> String {
+    cluster.cli(0, &words(&format!("sso set {settings}"))).ok();
+    let mut command = cluster.client(0, &["context", "login", CONSOLE, "--sso"]);
+    command.args(flags).env("XDG_CONFIG_HOME", cluster.path("home")).env("BROWSER", "true").stderr(Stdio::piped());
+    let mut child = command.spawn().expect("the CLI runs");
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let first = lines.next().unwrap();
+    browser.open(first.split(' ').find(|word| word.starts_with("http")).expect(&first));
+    if first.contains("confirm the code") {
+        browser.press("Confirm");
+        browser.sees("Confirmed");
+    } else {
+        browser.sees("You can close this tab");
+    }
+    let output = lines.fold(first, |all, line| format!("{all}\n{line}"));
+    eprintln!("{output}");
+    assert_eq!(child.wait().unwrap().success(), output.contains("logged in as"));
+    output
+}
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_person_logs_in_at_a_real_provider() {
-    let cluster = Cluster::of(1, "oidc");
+    let cluster = Cluster::with_door(1, "oidc");
+    serve_domain(&cluster);
     let mut provider = cluster.command_on(0, "node");
     provider
         .arg(root().join("tests/tests/it/proofs/provider.mjs"))
@@ -30,24 +78,26 @@ fn a_person_logs_in_at_a_real_provider() {
     cluster.cli(0, &words("sso set --grant devs=member@default")).ok();
     assert!(!cluster.cli(0, &words("sso show")).ok().stdout.contains("a secret"));
 
-    let browser = Browser::on(&cluster, 0);
-    browser.open(&format!("{CONSOLE}#/usage"));
-    browser.press("Single sign-on");
-    browser.sees("Usage of default");
-    browser.sees("(anna)");
+    let mut browser = Browser::on(&cluster, 0);
+    let pages = [("a", "GET /a "), ("b?c", "GET /b?c "), (&format!("{:x>1500}", "end"), "xend ")];
+    log_in_with_tabs(&mut browser, pages.map(|(path, text)| (format!("https://{DOMAIN}/{path}"), text)));
+    browser.misses("smartnode-");
+    let pages = [("usage", "Usage of default"), ("machines", "wiki"), ("images", "perl")];
+    log_in_with_tabs(&mut browser, pages.map(|(page, text)| (format!("{CONSOLE}#/{page}"), text)));
     let left = browser.ask("JSON.stringify([location.href, localStorage, sessionStorage])").to_string();
     assert!(!left.contains("code=") && !left.contains("snapi") && !left.contains("verifier"), "{left}");
 
-    let mut login = cluster.client(0, &["context", "login", CONSOLE, "--sso"]);
-    let mut login =
-        login.env("XDG_CONFIG_HOME", cluster.path("home")).stderr(Stdio::piped()).spawn().expect("the CLI runs");
-    let mut said = BufReader::new(login.stderr.take().unwrap()).lines().map(Result::unwrap);
-    let first = said.next().unwrap();
-    browser.open(first.split(' ').find(|word| word.starts_with("http")).expect(&first));
-    browser.press("Confirm");
-    browser.sees("Confirmed");
-    let second = said.next().unwrap();
-    assert!(second.contains("(anna): member in tenant default") && login.wait().unwrap().success(), "{second}");
+    for (client, flags, uses_loopback) in [
+        ("lab", &[][..], true),
+        ("lab", &["--sso-flow", "device"], false),
+        ("no-loopback", &[], false),
+        ("no-device", &[], true),
+    ] {
+        let output = log_in_with_cli(&cluster, &browser, &format!("--client-id {client}"), flags);
+        assert!(output.contains("(anna): member in tenant default"));
+        assert_eq!(output.starts_with("opened"), uses_loopback);
+    }
+    assert!(log_in_with_cli(&cluster, &browser, "--groups-claim teams", &[]).contains("claim \"teams\" is missing"));
 
     drop(provider);
     browser.open(&format!("{CONSOLE}#/alarms"));

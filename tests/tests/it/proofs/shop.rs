@@ -124,6 +124,7 @@ fn a_shop_stays_open_through_updates_moves_and_deaths() {
     // The death of a node loses the writes after the last copy.
     cluster.saved(0, "data");
 
+    customers.expect_outage();
     for dead in ALL {
         let at = cluster.other_than(&[dead]);
         poll::until("the database has a copy", || {

@@ -1,59 +1,29 @@
-//! Sinks with real servers behind them: RabbitMQ, rsyslog, and a mail server.
+//! Sinks with real servers behind them: rsyslog and a mail server.
 #![expect(clippy::disallowed_methods, reason = "writes the configuration of servers, and reads what they have got")]
 
 use std::fs::{self, File};
 
-use serde_json::Value;
 use smartnode_tests::machines::IDLE;
-use smartnode_tests::project::root;
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, poll};
 
 use super::server::Server;
 
 /// Debian's own, which has its libraries.
-const PYTHON: &str = "/usr/bin/python3";
+pub const PYTHON: &str = "/usr/bin/python3";
 
 /// Starts a server on the host. Its output goes to the file `out`.
-fn serve(cluster: &Cluster, program: &str, line: &str, variables: &[(&str, String)]) -> Server {
+pub fn serve(cluster: &Cluster, program: &str, line: &str, variables: &[(&str, String)]) -> Server {
     let out = File::options().append(true).create(true).open(cluster.path("out")).unwrap();
     let mut command = cluster.command_on(0, program);
     command.args(words(line)).envs(variables.iter().cloned()).current_dir(cluster.path(""));
     Server::start(command.stderr(out.try_clone().unwrap()).stdout(out))
 }
 
-fn create(cluster: &Cluster, name: &str, rest: &str) {
+pub fn create(cluster: &Cluster, name: &str, rest: &str) {
     cluster.cli(0, &words(&format!("sink create {name} {rest}"))).ok();
     let out = || fs::read_to_string(cluster.path("out")).unwrap() + &cluster.cli(0, &["sink", "list"]).stdout;
     poll::until_or(|| (cluster.cli(0, &["sink", "test", name]).code == 0).then_some(()), out);
-}
-
-#[test]
-#[ignore = "needs root and namespaces"]
-fn another_system_follows_and_steers_the_cluster_through_rabbitmq() {
-    let cluster = Cluster::of(1, "amqp");
-    let own = |name: &str| cluster.path(name).display().to_string();
-    let variables = [
-        ("HOME", own("")),
-        ("RABBITMQ_NODENAME", "rabbit@localhost".to_owned()),
-        ("RABBITMQ_MNESIA_BASE", own("mnesia")),
-        ("RABBITMQ_LOG_BASE", own("log")),
-        ("RABBITMQ_ENABLED_PLUGINS_FILE", own("plugins")),
-    ];
-    // The broker would start one that outlives it.
-    let _names = serve(&cluster, "epmd", "", &[]);
-    let _broker = serve(&cluster, "/usr/lib/rabbitmq/bin/rabbitmq-server", "", &variables);
-    create(&cluster, "bus", "amqp://guest:guest@127.0.0.1 --topic events --commands");
-    let token = cluster.cli(0, &words("token create --api --role operator -o json")).ok().json();
-    let script = root().join("tests/tests/it/proofs/bus.py").display().to_string();
-    let printed = cluster.run_on(0, PYTHON, &[&script, token["token"].as_str().unwrap()]).ok().stdout;
-    let got: Vec<Value> = printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert_eq!([&got[0]["problem"]["code"], &got[1]["problem"]["code"]], ["invalid", "unauthenticated"], "{printed}");
-    assert!(got[2]["ok"] == true && got[3]["ok"] == true, "a repeated command is carried out once: {printed}");
-    assert_eq!([&got[4]["type"], &got[4]["subject"]], ["smartnode.event.create-tenant", "by-bus"]);
-    cluster.cli(0, &words("sink create wrong amqp://guest:hidden@127.0.0.1")).ok();
-    let refused = cluster.cli(0, &words("sink test wrong"));
-    assert!(refused.code == 1 && !refused.stderr.contains("hidden"), "{refused:?}");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use fabric::model::{BackupPlan, VolumeRecord};
 use fabric::rpc::{Kind, Peer, Refusal};
 use fabric::seams::Entropy;
 use fabric::{records, wire};
+use raft_store::state::encryption::BACKUPS_CONTEXT;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api::types::BackupPlace;
 use smartnode_member::asks;
@@ -20,8 +21,6 @@ use crate::secrets::keys::derived;
 
 /// Ask a node that has the CA's key for the place of a volume's backups.
 pub const OPEN: Kind = 349;
-/// Context of the key derivation: part of the ledger's format.
-const CONTEXT: &str = "smartnode places of scheduled backups v1";
 
 /// [`OPEN`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,7 +65,7 @@ enum Sealed {
 }
 
 fn keys(cluster: &Cluster) -> Vec<[u8; 32]> {
-    cluster.ledger.read(|state| derived(state, CONTEXT, &[]))
+    cluster.ledger.read(|state| derived(state, BACKUPS_CONTEXT, &[]))
 }
 
 /// Encrypts what a schedule needs for the ledger; `about` is the id of its volume or cluster.
