@@ -189,7 +189,7 @@ async fn nodes_may_reach_each_other_by_ipv6() {
     let (one, other) = (machine(&on_a, &all[0]).await, machine(&on_b, &all[1]).await);
     for target in ["10.9.0.11", "fd09::b"] {
         one.run(&format!("ping -n -c 2 -i 0.2 -W 2 -s {} {target}", MTU - 48)).await;
-        let _server = other.start("iperf3 --server --one-off --forceflush", "Server listening").await;
+        let _server = other.iperf_server().await;
         let said = one.run(&format!("iperf3 --client {target} --bytes 5M --json")).await;
         assert!(!said.contains("\"error\""), "{said}");
     }
@@ -206,7 +206,7 @@ async fn tcp_gets_through_in_both_directions() {
     for (server, targets) in servers.iter().zip([["10.9.0.11", "fd09::b"], ["10.9.0.12", "fd09::c"]]) {
         for target in targets {
             for reverse in ["", "--reverse"] {
-                let _server = server.start("iperf3 --server --one-off --forceflush", "Server listening").await;
+                let _server = server.iperf_server().await;
                 let said = client.run(&format!("iperf3 --client {target} --bytes 20M --json {reverse}")).await;
                 assert!(!said.contains("\"error\""), "{said}");
             }
@@ -328,7 +328,7 @@ async fn a_network_that_floods_does_not_starve_another_one() {
         running.push([on_a, on_b]);
     }
     let ([from, to], [asks, _answers]) = (&machines[0], &machines[1]);
-    let _server = to.start("iperf3 --server --one-off --forceflush", "Server listening").await;
+    let _server = to.iperf_server().await;
     let mut flood =
         from.start("iperf3 --client 10.9.0.11 --udp --bitrate 0 --time 4 --forceflush", "connected to").await;
     let said = asks.run("ping -n -c 20 -i 0.1 -W 2 10.9.0.21").await;
@@ -524,7 +524,7 @@ async fn a_firewall_judges_what_begins_and_lets_answers_pass() {
     let allowed = rules(&["allow in tcp 5201 from tag role=web", "deny in any"]);
     on_b.switch.guard(&guard(allowed), &tagged).await.unwrap();
     for target in ["10.9.0.11", "fd09::b"] {
-        let _server = two.start("iperf3 --server --one-off --forceflush", "Server listening").await;
+        let _server = two.iperf_server().await;
         one.run(&format!("iperf3 --client {target} --bytes 1M")).await;
     }
     let _server = two.start("iperf3 --server --one-off --forceflush --port 5202", "Server listening").await;
@@ -575,7 +575,7 @@ async fn a_connection_survives_the_move_of_its_machine() {
     let before = [a.endpoint(10), b.endpoint(11)];
     let (on_a, on_b) = (a.run(&before).await, b.run(&before).await);
     let (server, client) = (machine(&on_a, &before[0]).await, machine(&on_b, &before[1]).await);
-    let mut serving = server.start("iperf3 --server --one-off --forceflush", "Server listening").await;
+    let mut serving = server.iperf_server().await;
     let mut sending = client.start("iperf3 --client 10.9.0.10 --time 4 --interval 1 --forceflush", "sec").await;
 
     on_b.switch.detach(before[1].machine).await.unwrap();

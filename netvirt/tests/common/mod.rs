@@ -56,6 +56,13 @@ impl Host {
         child
     }
 
+    /// Starts an iperf3 server for one client, once an earlier server has released the port.
+    pub async fn iperf_server(&self) -> Child {
+        let released = async { while !self.run("ss -Hltn sport = :5201").await.is_empty() {} };
+        tokio::time::timeout(testing::deadline(), released).await.expect("an earlier server keeps the port");
+        self.start("iperf3 --server --one-off --forceflush", "Server listening").await
+    }
+
     /// Runs a command inside; returns whether it succeeded, and its output.
     pub async fn try_run(&self, program: &str) -> (bool, String) {
         let done = tokio::time::timeout(testing::deadline(), self.command(program).output())

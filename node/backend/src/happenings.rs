@@ -118,6 +118,16 @@ impl Merge {
     }
 }
 
+/// The message of an event whose kind is the command's verb.
+fn describe_command(actor: &str, verb: &str, about: &str) -> String {
+    match verb {
+        "rotate-ca" => format!("{actor} started a CA rotation"),
+        "install-ca" => format!("{about} installed the CA change"),
+        "retire-ca" => format!("{actor} retired the old CA"),
+        _ => format!("{actor}: {} {about}", verb.replace('-', " ")),
+    }
+}
+
 /// The event of an entry of the audit. None for refusals, except when a machine has to wait. The cursor is set when the
 /// event is sent.
 pub fn told(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<EventView> {
@@ -176,7 +186,7 @@ pub fn told(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<Ev
         "plan-absence" => ("node-absent", format!("node {about} will be away for a while")),
         "correct-time" => ("time-corrected", format!("{node} corrected cluster time to match the voters' clocks")),
         "end-absence" => ("node-back", format!("node {about} is back")),
-        verb => (verb, format!("{}: {} {about}", entry.subject, verb.replace('-', " "))),
+        verb => (verb, describe_command(&entry.subject, verb, about)),
     };
     Some(EventView {
         cursor: String::new(),

@@ -63,7 +63,8 @@ fn refuses_machines(socket: &Path) {
     for name in ["Two!", "", "-a", "localhost", "1234", &"x".repeat(64)] {
         refused(socket, &create, &named(name, plain.clone()), 422, name);
     }
-    refused(socket, &create, &"[".repeat(20_000), 422, "sequence");
+    refused(socket, &create, &"[".repeat(10_000), 422, "sequence");
+    refused(socket, &create, &"[".repeat(20_000), 413, "too many JSON values");
     refused(socket, &create, r#"{"name":"a","name":"b"}"#, 422, "name");
     refused(socket, &create, &named("one", plain.clone()), 409, "one");
     refused(socket, &create, &named("two", json!({"image": "none"})), 404, "none");

@@ -25,7 +25,7 @@ fn two_hosts_with_a_witness_go_on_without_either_and_it_knows_no_secret() {
     cluster.say("node uncordon n3");
     cluster.pack(0);
     let machine = cluster.create(0, "db", &["--exclusive", "--env", "PASSWORD=correct-horse"], IDLE);
-    cluster.cli(0, &words("machine move db --to n3")).expect_failure("no new machines");
+    cluster.cli(0, &words("machine move db --to n3")).expect_failure("n3 is a witness");
 
     let mut lost = owner(&machine).expect("it runs");
     for turn in 0..2 {

@@ -51,6 +51,7 @@ impl Cluster {
                     full: gossip.is_some_and(|said| room::says_full(said)),
                     // The scheduler reports missing capacity separately.
                     closed: match eligibility {
+                        Err(Ineligible::Cordoned) if state.is_witness(record.id) => Some(Closed::Witness),
                         Err(reason) if reason != Ineligible::NoCapacity => Some(Closed::Ineligible(reason)),
                         _ => gossip.filter(|said| says_unreached(said)).map(|_| Closed::NoInbound),
                     },

@@ -37,6 +37,9 @@ pub enum Closed {
     /// The node reports that no peer can connect to it.
     #[error("accepts no connections from other nodes")]
     NoInbound,
+    /// The node only votes.
+    #[error("is a witness")]
+    Witness,
 }
 
 /// A node as the scheduler sees it.
