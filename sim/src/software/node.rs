@@ -270,9 +270,14 @@ impl Nodes {
         })
     }
 
-    /// The database has to run only if the faults have left one node with all its volumes.
+    /// The database has to run only if the faults have left one node with all its volumes and with room for it.
+    /// Copies reserve no CPU, so other machines can fill that node.
     fn machine_violations(&self, up: &[HostId], ledger: &Ledger) -> Vec<String> {
-        let must_run = ledger.read(|state| !self.vaults.intact_nodes(state).is_empty());
+        let must_run = ledger.read(|state| {
+            let machines = || state.machines.values().filter(|machine| database::owns(&machine.tenant));
+            let is_on = |node| machines().any(|machine| machine.placement.is_some_and(|at| at.node == node));
+            self.vaults.intact_nodes(state).into_iter().any(|node| is_on(node) || state.free(node).cpu_millis > 0)
+        });
         self.operators.verdict(up, ledger, &|tenant| must_run || !database::owns(tenant))
     }
 
