@@ -20,13 +20,26 @@ pub async fn run(context: &Arc<Context>) {
     loop {
         if let Err(refusal) = follow(context).await {
             tracing::warn!(reason = %refusal, "machines wait for volumes that are on other nodes");
-            tokio::time::sleep(pause).await;
+            back_off(context, pause).await;
             pause = RETRY_MAX.min(2 * pause);
         } else if ledger.changed().await.is_ok() {
             pause = RETRY;
         } else {
             return;
         }
+    }
+}
+
+/// Waits for `pause`, or until a node may have become eligible, for example by an uncordon.
+async fn back_off(context: &Context, pause: Duration) {
+    let nodes = || -> Vec<_> {
+        context.cluster.ledger.read(|state| {
+            state.nodes.values().map(|node| (node.revision, state.dedicated_to(node.id).cloned())).collect()
+        })
+    };
+    let (before, deadline) = (nodes(), tokio::time::Instant::now() + pause);
+    while tokio::time::Instant::now() < deadline && nodes() == before {
+        tokio::time::sleep(RETRY).await;
     }
 }
 
