@@ -118,13 +118,13 @@ impl Merge {
     }
 }
 
-/// The message of an event whose kind is the command's verb.
-fn describe_command(actor: &str, verb: &str, about: &str) -> String {
+/// The kind and message of an event that is named after its command.
+fn describe_command<'a>(actor: &str, verb: &'a str, about: &str) -> (&'a str, String) {
     match verb {
-        "rotate-ca" => format!("{actor} started a CA rotation"),
-        "install-ca" => format!("{about} installed the CA change"),
-        "retire-ca" => format!("{actor} retired the old CA"),
-        _ => format!("{actor}: {} {about}", verb.replace('-', " ")),
+        "rotate-ca" => ("rotate-ca", format!("{actor} started a CA rotation")),
+        "install-ca" => ("install-ca", format!("{about} installed the CA change")),
+        "retire-ca" => ("retire-ca", format!("{actor} retired the old CA")),
+        _ => (verb, format!("{actor}: {} {about}", verb.replace('-', " "))),
     }
 }
 
@@ -186,7 +186,7 @@ pub fn told(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String) -> Option<Ev
         "plan-absence" => ("node-absent", format!("node {about} will be away for a while")),
         "correct-time" => ("time-corrected", format!("{node} corrected cluster time to match the voters' clocks")),
         "end-absence" => ("node-back", format!("node {about} is back")),
-        verb => (verb, describe_command(&entry.subject, verb, about)),
+        verb => describe_command(&entry.subject, verb, about),
     };
     Some(EventView {
         cursor: String::new(),
