@@ -218,10 +218,13 @@ impl ContainerRuntime {
         let (ours, theirs) = UnixStream::pair()?;
         let theirs: OwnedFd = theirs.into_std()?.into();
         let errors = fs::OpenOptions::new().append(true).create(true).mode(0o600).open(dir.join(ERRORS))?;
+        // Subscribe before the fork: a supervisor that fails at once closes the socket, and the failed write would hide
+        // the reason that it recorded.
+        let feed = client::Feed::ask(ours).await?;
         self.nursery.fork(&self.exe, &dir, [theirs.as_fd(), secrets.pass()?.as_fd(), errors.as_fd()])?;
         // The other end must not stay open in this process.
         drop(theirs);
-        client::Feed::ask(ours).await
+        Ok(feed)
     }
 
     /// Asks the supervisor; `what` names the request in errors.
