@@ -95,8 +95,10 @@ const SEALED_BYTES_MAX: usize = 16 << 10;
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct BackupPlanV1 {
     /// Their destination: a directory, or `s3://BUCKET/PREFIX`.
+    #[serde(rename = "to")]
     pub to: String,
     /// Time between two backups, milliseconds.
+    #[serde(rename = "every_ms")]
     pub every_ms: u64,
     /// Number of latest backups that are kept.
     pub keep: u32,
@@ -106,6 +108,7 @@ pub struct BackupPlanV1 {
     /// Time of the last backup, Unix milliseconds.
     pub last_ms: Option<u64>,
     /// Time of the last attempt, Unix milliseconds; 0 for never.
+    #[serde(rename = "tried_ms")]
     pub tried_ms: u64,
     /// Why the last backup failed, or is incomplete.
     pub problem: Option<String>,

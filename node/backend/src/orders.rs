@@ -40,6 +40,7 @@ const MISSES: u32 = 2;
 #[derive(Debug, Serialize, Deserialize)]
 struct Task {
     order: Order,
+    #[serde(rename = "patience_ms")]
     patience_ms: u64,
     subject: String,
     /// None for an operator.

@@ -136,7 +136,7 @@ pub struct NodeArgs {
     pub keep_memory: Option<u64>,
     /// Take HTTP and HTTPS at these ports, and lead it by domain to machines on any node; off to end it [ports if none are given:
     /// 80,443] [default: off]
-    #[arg(long, env = "SMARTNODE_FRONT_DOOR", value_name = "HTTP,HTTPS", num_args = 0..=1, require_equals = true,
+    #[arg(long = "front-door", env = "SMARTNODE_FRONT_DOOR", value_name = "HTTP,HTTPS", num_args = 0..=1, require_equals = true,
         default_missing_value = "80,443")]
     pub front_door: Option<FrontDoor>,
     /// Directory of the ACME server from which a front door orders certificates; this accepts its terms [default: none is ordered]
@@ -178,6 +178,7 @@ pub struct ConfigFile {
     #[serde(default, alias = "keep-memory", deserialize_with = "size")]
     keep_memory: Option<u64>,
     #[serde(alias = "front-door")]
+    #[serde(rename = "front_door")]
     front_door: Option<FrontDoor>,
     #[serde(alias = "acme-directory")]
     acme_directory: Option<String>,

@@ -64,6 +64,7 @@ pub struct ToldLater {
     pub keep_memory: Option<u64>,
     /// Ports at which it accepts HTTP and HTTPS for machines.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "front_door")]
     pub front_door: Option<FrontDoor>,
     /// Certificate of its admin port.
     #[serde(skip_serializing_if = "Option::is_none")]

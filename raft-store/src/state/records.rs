@@ -29,6 +29,7 @@ pub struct LaterSettings {
     pub backup: Option<Box<BackupPlan>>,
     /// The ports of front doors, by node.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(rename = "doors")]
     pub doors: BTreeMap<NodeId, Vec<u16>>,
     /// Hours of usage lost by restores, by month. Set only when a backup is restored, never by an entry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

@@ -73,6 +73,7 @@ pub async fn schedule(
 
 /// How the cluster itself is backed up, and how that went last. Operators only.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/backup", tag = "cluster",
+    operation_id = "scheduled",
     responses((status = 200, body = VolumeBackups), (status = 403, body = Problem),
         (status = 404, description = "There is no schedule", body = Problem))))]
 pub async fn scheduled(State(shared): State<Shared>, read: Read) -> Result<Json<VolumeBackups>> {

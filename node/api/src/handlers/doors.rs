@@ -42,6 +42,7 @@ pub async fn list_certificates(
 
 /// Give front doors the certificate of a domain. They order no other one for it.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
+    operation_id = "give_certificate",
     request_body = GiveCertificate, params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)),
     responses((status = 200, body = Certificate))))]
 pub async fn give_certificate(

@@ -34,7 +34,8 @@ async fn answer(shared: &Shared, read: &Read, params: &Params, of: HistoryOf) ->
 }
 
 /// What all machines have used.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/history", tag = "cluster", params(ReadParams, Since),
+#[cfg_attr(test, utoipa::path(get, path = "/v1/history", tag = "cluster",
+    operation_id = "of_cluster", params(ReadParams, Since),
     responses((status = 200, body = History))))]
 pub async fn of_cluster(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<History>> {
     rights::operator(&read.caller)?;
@@ -43,6 +44,7 @@ pub async fn of_cluster(State(shared): State<Shared>, read: Read, params: Params
 
 /// What the machines on a node have used, and the requests of its front door.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes/{node}/history", tag = "nodes",
+    operation_id = "of_node",
     params(ReadParams, Since, ("node" = String, Path)), responses((status = 200, body = History))))]
 pub async fn of_node(
     State(shared): State<Shared>,
@@ -57,6 +59,7 @@ pub async fn of_node(
 
 /// What the machines of a tenant have used, without those of tenants below it.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/history", tag = "tenants",
+    operation_id = "of_tenant",
     params(ReadParams, Since, ("tenant" = String, Path)), responses((status = 200, body = History))))]
 pub async fn of_tenant(
     State(shared): State<Shared>,
@@ -70,6 +73,7 @@ pub async fn of_tenant(
 
 /// What the machines of a service have used, also those that were replaced.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}/history", tag = "services",
+    operation_id = "of_service",
     params(ReadParams, Since, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
     body = History))))]
 pub async fn of_service(
@@ -84,6 +88,7 @@ pub async fn of_service(
 
 /// What a machine has used, on whichever nodes it has run.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/history", tag = "machines",
+    operation_id = "of_machine",
     params(ReadParams, Since, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
     body = History))))]
 pub async fn of_machine(

@@ -31,7 +31,8 @@ fn check_return(headers: &HeaderMap, redirect_uri: Option<&String>) -> Result<()
 }
 
 /// The ways to log in.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/login", tag = "logins", responses((status = 200, body = LoginWays))))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/login", tag = "logins",
+    operation_id = "ways", responses((status = 200, body = LoginWays))))]
 pub async fn ways(State(shared): State<Shared>) -> Json<LoginWays> {
     Json(LoginWays { sso: shared.backend.has_sso() })
 }
@@ -90,6 +91,7 @@ pub async fn delete_sso(State(shared): State<Shared>, write: Write) -> Result<St
 
 /// Say who gets through the front doors to a domain, also before anything has it.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/domains/{domain}/login", tag = "domains",
+    operation_id = "set_door",
     request_body = SetDoorLogin,
     params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200,
     body = SetDoorLogin))))]

@@ -95,6 +95,7 @@ pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Nam
 
 /// Replace the rules of a network.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/networks/{name}/firewall", tag = "networks",
+    operation_id = "guard",
     request_body = Firewall,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Network))))]
@@ -111,6 +112,7 @@ pub async fn guard(
 
 /// Replace the rules of a machine.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/machines/{name}/firewall", tag = "networks",
+    operation_id = "guard_machine",
     request_body = Firewall,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Machine))))]

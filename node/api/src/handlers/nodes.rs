@@ -111,7 +111,8 @@ pub async fn balance(State(shared): State<Shared>, write: Write) -> Result<Accep
 /// Have the cluster balance its nodes itself, or no more.
 ///
 /// It moves a few machines at a time, and none twice within an hour. `status` shows when it does, and why it does not at present.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/balance", tag = "nodes", request_body = BalanceNodes,
+#[cfg_attr(test, utoipa::path(put, path = "/v1/balance", tag = "nodes",
+    operation_id = "balance_after", request_body = BalanceNodes,
     params(WriteParams),
     responses((status = 200, body = BalanceNodes))))]
 pub async fn balance_after(

@@ -32,7 +32,8 @@ fn holder(shared: &Shared, caller: &Caller) -> Result<String> {
 }
 
 /// Make a code by which a browser begins a session with your rights, once.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/session/codes", tag = "sessions", responses((status = 200,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/session/codes", tag = "sessions",
+    operation_id = "make_code", responses((status = 200,
     body = SessionCode))))]
 pub async fn make_code(
     State(shared): State<Shared>,

@@ -28,6 +28,7 @@ fn host(text: &str) -> Result<String> {
 
 /// The domains that a tenant owns, by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/owned-domains", tag = "domains",
+    operation_id = "owned",
     params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<OwnedDomain>))))]
 pub async fn owned(
     State(shared): State<Shared>,
@@ -41,6 +42,7 @@ pub async fn owned(
 
 /// Make a domain the tenant's. Operators give it; others are told `unproven` with the record or page that would prove it.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/owned-domains/{domain}", tag = "domains",
+    operation_id = "own",
     params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200,
     body = OwnedDomain))))]
 pub async fn own(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Json<OwnedDomain>> {

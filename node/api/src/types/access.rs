@@ -186,6 +186,7 @@ pub struct ApiToken {
 /// A new token: the only time its secret is seen.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = NewApiTokenAnswer))]
 pub struct NewApiTokenAnswer {
     /// The token.
     pub token: String,
@@ -227,6 +228,7 @@ pub struct WhoAmI {
 /// Whether a caller may do something.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = Verdict))]
 pub struct Verdict {
     /// It may.
     pub allowed: bool,

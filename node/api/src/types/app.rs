@@ -125,6 +125,7 @@ pub struct RollBackApp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, schema(as = AppPart))]
 pub struct AppPart {
     /// The version.
     pub version: u32,

@@ -58,6 +58,7 @@ pub struct MachineCounts {
     pub waiting: u32,
     /// Not well: they crash, do not start, or their node is down. `troubles` names some of them.
     #[serde(default)]
+    #[serde(rename = "unwell")]
     pub unwell: u32,
 }
 
@@ -65,6 +66,7 @@ pub struct MachineCounts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, schema(as = TroubleKind))]
 pub enum TroubleKind {
     /// A machine.
     Machine,
@@ -115,6 +117,7 @@ impl TroubleKind {
 /// Something that is not as it should be.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = Trouble))]
 pub struct Trouble {
     /// What it is about.
     pub kind: TroubleKind,
@@ -213,12 +216,15 @@ pub struct Status {
     pub machines: MachineCounts,
     /// Those of `unwell` that are about machines and nodes, for clients that know no others.
     #[serde(default)]
+    #[serde(rename = "troubles")]
     pub troubles: Vec<Trouble>,
     /// What is not as it should be, the most urgent first: at most 100.
     #[serde(default)]
+    #[serde(rename = "unwell")]
     pub unwell: Vec<Trouble>,
     /// How much is not as it should be in all.
     #[serde(default)]
+    #[serde(rename = "unwell_count")]
     pub unwell_count: u32,
     /// Why no machine can run on this node, with what to do about it.
     #[serde(default, skip_serializing_if = "Option::is_none")]

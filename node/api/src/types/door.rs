@@ -52,6 +52,7 @@ pub struct Certificate {
     pub until_ms: Option<u64>,
     /// Why the last order failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "trouble")]
     pub trouble: Option<String>,
     /// Changes with every change.
     pub revision: u64,
@@ -61,6 +62,7 @@ pub struct Certificate {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, schema(as = GiveCertificate))]
 pub struct GiveCertificate {
     /// It, and behind it those that it follows from, in PEM.
     pub chain: String,

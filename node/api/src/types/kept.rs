@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 /// A content of a volume that a node keeps aside.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = KeptVolume))]
 pub struct KeptVolume {
     /// Names it in requests.
     pub id: String,
@@ -46,6 +47,7 @@ impl KeptVolume {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, schema(as = RestoreKeptVolume))]
 pub struct RestoreKeptVolume {
     /// Name of a volume to be made of it; absent means the volume whose it was, and that one's present content is kept instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]

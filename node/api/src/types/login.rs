@@ -48,6 +48,7 @@ pub struct Sso {
 /// The ways to log in.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = LoginWays))]
 pub struct LoginWays {
     /// There is a provider. Tokens work in any case.
     pub sso: bool,
@@ -66,6 +67,7 @@ pub struct BeginLogin {
 /// A login under way. No node remembers it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = BegunLogin))]
 pub struct BegunLogin {
     /// Where the person logs in.
     pub url: String,
@@ -106,6 +108,7 @@ pub struct FinishLogin {
 /// The result of a login.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = LoggedIn))]
 pub struct LoggedIn {
     /// An API token for 12 hours; absent while the person has not finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -119,6 +122,7 @@ pub struct LoggedIn {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, schema(as = DoorLogin))]
 pub enum DoorLogin {
     /// Everybody.
     None,
@@ -130,6 +134,7 @@ pub enum DoorLogin {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, schema(as = SetDoorLogin))]
 pub struct SetDoorLogin {
     /// Who gets through.
     pub login: DoorLogin,

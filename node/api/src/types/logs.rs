@@ -16,6 +16,7 @@ pub struct LogRetention {
 /// A line that was found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = FoundLine))]
 pub struct FoundLine {
     /// When it was printed.
     pub at_ms: u64,
@@ -30,6 +31,7 @@ pub struct FoundLine {
 /// The newest lines that fit a search.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = FoundLines))]
 pub struct FoundLines {
     /// Oldest first.
     pub lines: Vec<FoundLine>,

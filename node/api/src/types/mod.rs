@@ -108,6 +108,7 @@ impl<T> List<T> {
 /// One thing, and how old the answer may be.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = Answer))]
 pub struct Answer<T> {
     /// It.
     #[serde(flatten)]

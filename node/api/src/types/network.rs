@@ -178,6 +178,7 @@ pub struct NetworkNode {
     pub paths: Vec<NetworkPath>,
     /// Why machines there do not reach the outside, or may not, and what to do about it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "trouble")]
     pub trouble: Option<String>,
 }
 
@@ -188,6 +189,7 @@ pub struct NetworkPath {
     /// Name of the other one.
     pub to: String,
     /// `direct`, `relayed`, or `unused` where nothing was sent for a while.
+    #[serde(rename = "way")]
     pub way: String,
     /// Name of the node that relays.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -145,6 +145,7 @@ pub struct Node {
     pub liveness_since_ms: u64,
     /// Why it gets no new machines and counts as suspect though it can be heard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "trouble")]
     pub trouble: Option<String>,
     /// No new machines.
     pub cordoned: bool,

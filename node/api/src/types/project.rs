@@ -67,6 +67,7 @@ pub struct ProjectSource {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, schema(as = PullWhen))]
 pub enum PullWhen {
     /// Every time.
     Always,
@@ -136,6 +137,7 @@ pub struct RollBackProject {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
+#[cfg_attr(test, schema(as = EndProject))]
 pub struct EndProject {
     /// Delete its volumes, too.
     pub volumes: bool,

@@ -83,6 +83,7 @@ pub struct PutFloating {
 /// An address that leads to the first of some machines that runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = Floating))]
 pub struct Floating {
     /// Its name, by which machines find it.
     pub name: String,

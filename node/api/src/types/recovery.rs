@@ -66,6 +66,7 @@ pub struct BackUpCluster {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, schema(as = MakeBackup))]
 pub struct MakeBackup {
     /// With the content of all images.
     #[serde(default)]

@@ -413,6 +413,7 @@ pub struct JobRun {
     /// When it was to begin.
     pub due_ms: u64,
     /// When it began.
+    #[serde(rename = "begun_ms")]
     pub begun_ms: u64,
     /// How often it was tried.
     pub tries: u32,

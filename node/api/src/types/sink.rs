@@ -78,6 +78,7 @@ pub struct Sink {
     pub sent_to: u64,
     /// Why the last attempt has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "trouble")]
     pub trouble: Option<String>,
     /// Messages dropped since the sink was created or replaced; absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -87,6 +87,7 @@ impl From<model::Quota> for Quota {
 /// What a tenant uses of its limits, together with the tenants below it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = Used))]
 pub struct Used {
     /// Thousandths of a core that its machines are guaranteed.
     pub cpu_millis: u64,
@@ -180,6 +181,7 @@ pub struct Tenant {
     pub used: Used,
     /// What keeps it apart from other tenants.
     #[serde(default)]
+    #[serde(rename = "walls")]
     pub walls: Walls,
     /// When it was made.
     pub created_ms: u64,

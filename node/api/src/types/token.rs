@@ -78,6 +78,7 @@ impl From<TokenView> for Token {
 /// A new token: the only time its secret is seen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = NewTokenAnswer))]
 pub struct NewTokenAnswer {
     /// The token.
     pub token: String,

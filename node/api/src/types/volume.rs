@@ -114,6 +114,7 @@ pub struct VolumeDamage {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, schema(as = BackupPlace))]
 pub struct BackupPlace {
     /// A directory of the volume's node, or `s3://BUCKET/PREFIX`.
     pub to: String,

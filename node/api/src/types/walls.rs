@@ -20,6 +20,7 @@ pub struct TenantLimit {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default)]
+#[cfg_attr(test, schema(as = Walls))]
 pub struct Walls {
     /// Its limits hold for operators, too, and its machines reach no private address but those of `reach`.
     pub guarded: bool,

@@ -55,7 +55,7 @@ pub struct UpgradeArgs {
     #[arg(long)]
     reboot: bool,
     /// How long a node may take until it is back and the cluster is well
-    #[arg(long, value_name = "DURATION", value_parser = units::duration, default_value = "10m")]
+    #[arg(long = "patience", value_name = "DURATION", value_parser = units::duration, default_value = "10m")]
     patience: Duration,
     #[command(flatten)]
     means: Means,

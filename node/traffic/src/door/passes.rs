@@ -33,6 +33,7 @@ const REPLICA_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(300)
 #[derive(Serialize, Deserialize)]
 enum Cookie {
     /// A login under way: its verifier, its redirection, and the path that is wanted.
+    #[serde(rename = "Begun")]
     Begun([String; 3]),
     Token([u8; 8]),
     /// Issuer, subject, name; address; groups.
